@@ -33,7 +33,9 @@ impl Source for Memory<'_> {
 
 fn run(bytes: &[u8]) {
     drop(detect(&bytes[..bytes.len().min(HEAD_SIZE)], None));
+    drop(cairn_image::check_whole(bytes, bytes.len() as u64));
     let read = async {
+        drop(cairn_image::qcow2::check_nothing_follows(&Memory(bytes)).await);
         let mut reader = Reader::open(Memory(bytes)).await?;
         let size = reader.disk_size();
         let mut end = 0;

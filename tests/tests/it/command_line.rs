@@ -23,7 +23,7 @@ fn one_value(line: &str, outcome: &Outcome) -> Value {
 }
 
 /// The commands below `path` that have no subcommands, each with its usage.
-fn leaves(dir: &Path, path: &str) -> Vec<(String, String)> {
+pub fn leaves(dir: &Path, path: &str) -> Vec<(String, String)> {
     let line = if path.is_empty() { "help --all".to_owned() } else { format!("{path} -h") };
     let help = alone(dir, &line).must_succeed(&line);
     let list = match help.split_once("\nCommands:\n") {

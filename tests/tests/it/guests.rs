@@ -482,3 +482,30 @@ fn the_kernel_device_of_a_pod_has_its_own_volume_or_errors() {
     let cluster = Cluster::start_sized(3 * HANGS, "512M");
     run_in_guest(&program, &cluster, "guests::the_kernel_device_of_a_pod_has_its_own_volume_or_errors", 2 * HANGS);
 }
+
+/// A host releases its claims by itself only when it knows that their guests are gone.
+#[test]
+#[ignore = "soak"]
+fn a_claim_ends_with_a_reboot_of_its_host_or_a_detach_there() {
+    if !process::is_root() {
+        return;
+    }
+    let cluster = Cluster::start(2 * HANGS);
+    let program = || cluster.command(process::binary());
+    let rollback = |scene: &Scene<'_>| scene.cairn(&format!("volume rollback {}@empty --yes", scene.name));
+    let mut attached = Scene::new(&program, Front::AttachedNbd, "detach");
+    attached.stop(libc::SIGKILL);
+    rollback(&attached).must_fail("its guest may run", 1, &attached.host);
+    attached.done(&format!("volume detach {} --force", attached.name));
+    process::until_accepted("the claim has ended", || rollback(&attached));
+
+    let mut served = Scene::new(&program, Front::NbdServe, "reboot");
+    served.stop(libc::SIGTERM);
+    rollback(&served).must_fail("its guest may run", 1, &served.host);
+    let boot_id = served.dir.path().join("boot_id");
+    std::fs::write(&boot_id, "00000000-0000-4000-8000-000000000000\n").expect("write the id");
+    let mut agent = cluster.command("unshare");
+    agent.args(["--mount", "sh", "-c", r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$1" agent"#]);
+    let _agent = Daemon::start(agent.arg(boot_id).arg(process::binary()), served.dir.path().join("agent.log"));
+    process::until_accepted("the claim has ended", || rollback(&served));
+}

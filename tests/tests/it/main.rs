@@ -13,6 +13,7 @@ mod by_hand;
 mod chaos;
 mod clusters;
 mod command_line;
+mod commands;
 mod compat;
 mod console;
 mod crash;

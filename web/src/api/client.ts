@@ -77,6 +77,9 @@ export async function call<T>(request: Promise<{ data?: T; error?: unknown; resp
   throw new ApiError(status, problem?.detail ?? `The server answered with status ${status}.`, problem?.needs);
 }
 
+/** Sends an emptied field as null, because the server keeps one that is absent. */
+export const withNulls = (body: unknown) => JSON.stringify(body, (_, value: unknown) => value ?? null);
+
 export function messageOf(error: unknown): string {
   return sentence(error instanceof Error ? error.message : String(error));
 }

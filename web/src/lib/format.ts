@@ -97,6 +97,12 @@ export function parseSize(text: string): number | undefined {
   return Number.isSafeInteger(size) ? size : undefined;
 }
 
+/** As `parseSize`, for a limit. A small number without a unit may be meant as gibibytes, so it is not read. */
+export function parseQuota(text: string): number | undefined {
+  const count = parseCount(text);
+  return count && count < 2 ** 20 ? undefined : parseSize(text);
+}
+
 /** Bytes per second from text. `1Gb` may be meant as bits, so it is not read. */
 export function parseRate(text: string): number | undefined {
   return text.trim().endsWith("b") ? undefined : parseSize(text);
@@ -111,7 +117,7 @@ export function withWarnings(result: string, { warnings = [] }: { warnings?: str
 export function exactSize(size: number): string {
   let unit = 0;
   for (; size > 0 && size % 1024 === 0 && unit < 5; unit++) size /= 1024;
-  return `${size}${["", "K", "M", "G", "T", "P"][unit]}`;
+  return `${size}${[size > 0 ? "B" : "", "K", "M", "G", "T", "P"][unit]}`;
 }
 
 /** A whole number from text; undefined for anything else. */

@@ -120,8 +120,8 @@ function Change({ parameter }: { parameter: Parameter }) {
       submit="Save"
       blocked={(problem && "Enter a valid value.") || (value === parameter.value && "Nothing is changed yet.")}
       command={cairn("config set", [`${key}=${value ?? "VALUE"}`])}
-      run={async () => {
-        await call(api.PATCH("/config", { body: { values: { [key]: value ?? parameter.value } } }));
+      run={async (_, query) => {
+        await call(api.PATCH("/config", { params: { query }, body: { values: { [key]: value ?? parameter.value } } }));
         return `Set ${key} to ${shown(value ?? parameter.value)}.`;
       }}
     >

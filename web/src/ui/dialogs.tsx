@@ -2,7 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { type FormEvent, Fragment, type ReactNode, useEffect, useId, useRef, useState } from "react";
-import { live, messageOf, refresh, useError } from "../api/client";
+import { ApiError, live, messageOf, refresh, useError } from "../api/client";
 import { type Precondition, type Seen, isChange, reread } from "../api/seen";
 import { type Role, useMay } from "../api/session";
 import { Store, useStore } from "../lib/store";
@@ -98,8 +98,11 @@ interface ActionDialogProps {
   submit: string;
   /** The command that does the same. */
   command: string;
-  /** Makes the request with the headers of `seen`, and returns a sentence about it unless it opens another dialog. */
-  run: (headers: Precondition) => Promise<string | undefined>;
+  /**
+   * Makes the request with the headers of `seen`, and returns a sentence about it unless it opens another dialog.
+   * `query` confirms the loss that the server has listed for these values.
+   */
+  run: (headers: Precondition, query: { confirm?: true }) => Promise<string | undefined>;
   /** What the action applies to, as the page showed it. It is refused once that has changed. */
   seen?: Seen | Seen[] | false;
   /** The values of a form that edits something. It cannot be saved while they are those that it opened with. */
@@ -122,11 +125,15 @@ function useChange(seen: ActionDialogProps["seen"]): { change: string | false; i
 }
 
 export function ActionDialog(props: ActionDialogProps) {
-  const { title, submit, command, run, seen, edits, loses, confirmWord, children } = props;
+  const { title, submit, command, run, seen, edits, confirmWord, children } = props;
   const id = useId();
   const [typed, setTyped] = useState("");
   const [isRunning, setRunning] = useState(false);
   const [error, setError] = useState<string>();
+  const [listed, setListed] = useState<{ values: string; loss: string }>();
+  const values = JSON.stringify([command, edits]);
+  const loss = listed?.values === values && listed.loss;
+  const loses = loss || props.loses;
   const isConfirmed = confirmWord === undefined || typed === confirmWord;
   const [unedited] = useState(JSON.stringify(edits));
   const { change, isReading } = useChange(seen);
@@ -144,12 +151,18 @@ export function ActionDialog(props: ActionDialogProps) {
     setRunning(true);
     setError(undefined);
     try {
-      const result = await run(seen ? await reread(seen) : {});
+      const result = await run(seen ? await reread(seen) : {}, loss ? { confirm: true } : {});
       if (current.get() === dialog) closeDialog();
       if (result) toast(result);
     } catch (failure) {
-      if (current.get() === dialog) setError(messageOf(failure));
-      else toast(`${title} failed. ${messageOf(failure)}`);
+      if (current.get() !== dialog) {
+        toast(`${title} failed. ${messageOf(failure)}`);
+      } else if (failure instanceof ApiError && failure.needs === "confirm") {
+        setListed({ values, loss: messageOf(failure.message.replace(/; confirm with \S+$/, "")) });
+        setError(`Nothing was changed yet. ${submit} again to agree.`);
+      } else {
+        setError(messageOf(failure));
+      }
     }
     setRunning(false);
     refresh();

@@ -5,8 +5,8 @@
 const FEATURES: &[(&str, &[&str])] = &[
     ("bins/cairn", &["quickstart"]),
     ("crates/app/bench", &["bench"]),
-    ("crates/app/cli", &["command_line", "compat::commands", "compat::flags", "first_hour", "guide"]),
-    ("crates/app/command", &["command_line", "first_hour"]),
+    ("crates/app/cli", &["command_line", "commands", "compat::commands", "compat::flags", "first_hour", "guide"]),
+    ("crates/app/command", &["command_line", "commands", "first_hour"]),
     ("crates/app/quickstart", &["quickstart", "readme"]),
     ("crates/app/top", &["metrics::commands"]),
     ("crates/base/cipher", &["snapshots::encryption"]),

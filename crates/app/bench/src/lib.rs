@@ -47,7 +47,7 @@ use baseline::RawFile;
 use cairn_admin::dependents::{self, Operation};
 use cairn_command::context::Context as Cluster;
 use cairn_command::exit::usage;
-use cairn_command::facts::{Api, Mark};
+use cairn_command::facts::{Api, Destroys, Mark};
 use cairn_command::report::Report;
 use cairn_env::block::BlockDevice;
 use cairn_wire::mds::layers::ChainOf;
@@ -72,9 +72,15 @@ const SIZE_DEFAULT: u64 = 1 << 30;
 /// Options of `cairn bench`.
 #[derive(Args, Debug)]
 pub struct BenchArgs {
-    /// Volume to benchmark; its contents are overwritten. Default: a temporary volume.
-    #[arg(long, add = Mark::Changes(Api::Lacks("it measures the disks and the network as this host sees them")))]
+    /// Volume to benchmark. A pattern that writes destroys its content, and needs --yes. Default: a temporary volume.
+    #[arg(
+        long, add = Mark::Changes(Api::Lacks("it measures the disks and the network as this host sees them"),
+            Destroys::More)
+    )]
     volume: Option<String>,
+    /// Confirms that the content of --volume is overwritten.
+    #[arg(short, long)]
+    yes: bool,
     /// I/O pattern: randread, randwrite, randrw, read, write or rw.
     #[arg(long, default_value = "randwrite")]
     rw: String,
@@ -287,6 +293,9 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     let shape = args.shape()?;
     paths::check(args, &shape)?;
     let size = args.size.unwrap_or(SIZE_DEFAULT);
+    if let Some(name) = args.volume.as_ref().filter(|_| shape.direction != Direction::Read) {
+        confirm_overwrite(cluster, name, size, args.yes)?;
+    }
     let keep_awake = awake::hold();
     let loopback = baseline::loopback_round_trip(Duration::from_secs(1))?;
     let raw = RawFile::create(&raw_dir(args), size.clamp(64 << 20, 1 << 30))?.run(&shape)?;
@@ -306,6 +315,17 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
         keep_awake,
     };
     Ok(Report::new(outcome, print_outcome))
+}
+
+fn confirm_overwrite(cluster: &Cluster, name: &str, span: u64, yes: bool) -> Result<()> {
+    cairn_command::confirm::with_consent(yes, |consent| {
+        cluster.with_local(async |local| {
+            let info = local.cluster.volume(name).await.with_context(|| format!("open volume {name}"))?;
+            dependents::check(local, &info, Operation::Overwrite).await?;
+            let start = cairn_types::format_size(span.min(info.size));
+            Ok(consent.check("a benchmark that writes", [format!("the first {start} of volume {}", info.name)])?)
+        })
+    })
 }
 
 fn print_outcome(outcome: Outcome) {
@@ -330,7 +350,7 @@ fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Re
         if made {
             suite::create_volume(&client, &name, size).await?;
         }
-        let figures = run_volume(&client, &name, shape, size).await;
+        let figures = run_volume(&client, &name, shape, size, !made && shape.direction == Direction::Read).await;
         if made {
             deleted = suite::delete_volume(&client, &name).await;
         }
@@ -341,18 +361,32 @@ fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Re
     figures.and_then(|figures| deleted.map(|()| figures))
 }
 
-/// Fills what is to be read, warms up, measures with CPU.
-async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shape, span: u64) -> Result<Figures> {
+/// Fills what is to be read, unless the volume `is_kept` as it is. Then warms up, and measures with CPU.
+async fn run_volume(
+    client: &cairn_client::LocalClient,
+    name: &str,
+    shape: &Shape,
+    span: u64,
+    is_kept: bool,
+) -> Result<Figures> {
     let cluster = cairn_export::attach(client);
     let local = cairn_admin::Local { client: client.clone(), cluster };
     let failed = || format!("open volume {name}");
     let info = local.cluster.volume(name).await.with_context(failed)?;
-    dependents::check(&local, &info, Operation::Overwrite).await?;
-    let volume = local.cluster.open(ChainOf::Volume(info.volume), false).await.with_context(failed)?;
+    if !is_kept {
+        dependents::check(&local, &info, Operation::Overwrite).await?;
+    }
+    let volume = local.cluster.open(ChainOf::Volume(info.volume), is_kept).await.with_context(failed)?;
     let span = span.min(volume.size());
-    eprintln!("filling {} of volume {name} first; --size sets that amount", cairn_types::format_size(span));
+    let filled = if is_kept {
+        eprintln!("volume {name} is only read; what was never written there costs no disk access");
+        Ok(())
+    } else {
+        eprintln!("filling {} of volume {name} first; --size sets that amount", cairn_types::format_size(span));
+        load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume")
+    };
     // Released whatever comes, or nobody could delete it.
-    let figures = match load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume") {
+    let figures = match filled {
         Ok(()) => measure(&volume, shape, span).await,
         Err(error) => Err(error),
     };

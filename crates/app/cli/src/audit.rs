@@ -21,7 +21,7 @@ pub fn change_of(typed: &[OsString], facts: &Facts, command: &Command, arguments
     let given = |is_wanted: fn(&Mark) -> bool| {
         command.get_arguments().filter(move |arg| arg.get::<Mark>().is_some_and(is_wanted)).filter(is_given)
     };
-    let changes = facts.change.is_some() || given(|mark| matches!(mark, Mark::Changes(_))).next().is_some();
+    let changes = facts.change.is_some() || given(|mark| matches!(mark, Mark::Changes(..))).next().is_some();
     if !changes || given(|mark| matches!(mark, Mark::DryRun)).next().is_some() {
         return None;
     }

@@ -4,12 +4,13 @@ use crate::mounted_paths::{self, Translations};
 use crate::{Cli, aliases, audit, guess, help};
 use cairn_command::audit::Change;
 use cairn_command::facts::Facts;
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use std::ffi::OsString;
 
 /// A command line that has been understood.
 pub struct Invocation {
     pub cli: Cli,
+    pub matches: ArgMatches,
     /// What the command declares.
     pub facts: Facts,
     /// With these arguments, standard output is data.
@@ -45,13 +46,13 @@ impl Invocation {
             words,
             directories: mounted_paths::directories_of(command, arguments),
             is_destructive: matches!(command.get_name(), "delete" | "restore"),
+            matches,
         })
     }
 
     /// Reads the line again, with other paths for its directories.
-    pub fn translated(&self, translations: &Translations) -> Result<Cli, clap::Error> {
-        let root = with_translations(Cli::command(), translations);
-        Cli::from_arg_matches(&root.try_get_matches_from(&self.words)?)
+    pub fn translated(&self, translations: &Translations) -> Result<ArgMatches, clap::Error> {
+        with_translations(Cli::command(), translations).try_get_matches_from(&self.words)
     }
 }
 

@@ -9,8 +9,9 @@ extern crate cairn_command;
 
 pub mod aliases;
 mod audit;
-mod confirm;
 mod daemon;
+mod error_code;
+mod existing;
 mod guess;
 mod help;
 mod invocation;
@@ -29,14 +30,15 @@ pub use cairn_command::{Output, address, context, quote, units};
 pub use cairn_quickstart as quickstart;
 pub use verbs::Verb;
 
-use cairn_command::{exit, report};
-use clap::Parser;
+use cairn_command::{confirm, exit, input, report};
+use clap::{FromArgMatches, Parser};
 use invocation::Invocation;
 use units::size;
 
 /// Cairn pools the disks of ordinary servers into replicated block volumes and a shared file system.
 #[derive(Parser, Debug)]
 #[command(name = "cairn", version, about, propagate_version = true, arg_required_else_help = true)]
+#[command(mut_subcommands = existing::add_flag)]
 pub struct Cli {
     /// Cluster to use. Default: CAIRN_CLUSTER, or the only cluster that this host knows.
     #[arg(short = 'c', long, global = true, value_name = "NAME")]
@@ -128,9 +130,10 @@ fn dispatch(invocation: &Invocation) -> anyhow::Result<Report> {
     let directories = if cairn_command::audit::is_requested_remotely() { &[][..] } else { &invocation.directories };
     let (context, translations) = mounted_paths::translate(&context, directories, invocation.is_destructive)?;
     if translations.is_empty() {
-        return verbs::run(&context, &cli.verb);
+        return existing::unless_found(&context, &invocation.matches, &cli.verb);
     }
-    verbs::run(&context, &invocation.translated(&translations)?.verb)
+    let matches = invocation.translated(&translations)?;
+    existing::unless_found(&context, &matches, &Cli::from_arg_matches(&matches)?.verb)
 }
 
 #[cfg(test)]

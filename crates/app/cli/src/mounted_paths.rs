@@ -1,9 +1,10 @@
 //! Lets an argument that names a directory of the cluster be its path on a mount.
 //!
-//! A path that can be read both ways is one of the cluster, unless it begins with `.` or `..`. A destructive command
-//! takes a plain `x` only from the cluster's root.
+//! A path that begins with `.` or `..` is on the mount, and one that begins with `//` is in the cluster. Any other that
+//! can be read both ways is refused, unless only the cluster has it and nothing is destroyed.
 
 use crate::context::Context;
+use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::{Local, quotas};
 use cairn_fuse::MountEntry;
@@ -14,7 +15,7 @@ use clap::{Arg, ArgMatches, Command};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// Marks an argument that names a directory of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +72,7 @@ pub fn directories_of(command: &Command, arguments: &ArgMatches) -> Vec<String> 
 /// A path that leads into a mount.
 struct MountedPath {
     cluster: String,
-    /// The start of the path. If the cluster has it too, the path is one of the cluster.
+    /// The start of the path. If the cluster has it too, the path can be read both ways.
     prefix: Option<PathBuf>,
     /// The inode number of the last directory on the path that exists, and what follows it.
     directory: u64,
@@ -84,6 +85,10 @@ pub fn translate(context: &Context, paths: &[String], is_destructive: bool) -> R
     let mut context = context.clone();
     let mut is_chosen = context.is_named();
     for path in paths {
+        if let Some(rest) = path.strip_prefix("//") {
+            translations.0.push((path.clone(), format!("/{rest}")));
+            continue;
+        }
         let Some(mounted) = MountedPath::of(Path::new(path)) else { continue };
         if is_chosen && context.name()? != mounted.cluster {
             let named = context.name()?;
@@ -92,25 +97,10 @@ pub fn translate(context: &Context, paths: &[String], is_destructive: bool) -> R
         }
         context = context.or_cluster(&mounted.cluster);
         is_chosen = true;
-        let found = context.with_local(async |local| mounted.in_cluster(local).await);
-        if let Some(found) = found.with_context(|| format!("find {path:?} in the cluster"))? {
-            if is_destructive {
-                check_unambiguous(Path::new(path), &found)?;
-            }
-            translations.0.push((path.clone(), found));
-        }
+        let found = context.with_local(async |local| mounted.choose(local, Path::new(path), is_destructive).await)?;
+        translations.0.extend(found.map(|found| (path.clone(), found)));
     }
     Ok((context, translations))
-}
-
-/// Refuses a plain `x` that leads to the working directory: a repeated `delete x` must not go on with `./x`.
-fn check_unambiguous(typed: &Path, found: &str) -> Result<()> {
-    let from_root = Path::new("/").join(typed);
-    let is_plain = matches!(typed.components().next(), Some(Component::Normal(_)));
-    if is_plain && from_root != Path::new(found) {
-        bail!("{typed:?} could mean {from_root:?} or {found:?} in the cluster; give one of these");
-    }
-    Ok(())
 }
 
 async fn exists(local: &Local, path: &Path) -> Result<bool> {
@@ -157,17 +147,32 @@ impl MountedPath {
         Some(Self { cluster, prefix, directory: metadata.ino(), rest })
     }
 
-    async fn in_cluster(&self, local: &Local) -> Result<Option<String>> {
-        if let Some(prefix) = &self.prefix
-            && exists(local, prefix).await?
-        {
+    /// The path in the cluster for what was `typed`, unless that is one already.
+    async fn choose(&self, local: &Local, typed: &Path, is_destructive: bool) -> Result<Option<String>> {
+        let from_root = Path::new("/").join(typed);
+        let found = self.in_cluster(local).await.with_context(|| format!("find {typed:?} in the cluster"))?;
+        let Some(prefix) = self.prefix.as_ref().filter(|_| from_root != Path::new(&found)) else {
+            return Ok(Some(found));
+        };
+        // A repeated `delete x` must not go on with `./x`.
+        if !exists(local, prefix).await? && (typed.is_absolute() || !is_destructive) {
+            return Ok(Some(found));
+        }
+        if !is_destructive && !exists(local, Path::new(&found)).await? && exists(local, &from_root).await? {
             return Ok(None);
         }
+        let from_root = from_root.display();
+        Err(usage(format!(
+            "{typed:?} could mean {found:?} through the mount, or \"{from_root}\" in the cluster; write /{found} or /{from_root}"
+        )))
+    }
+
+    async fn in_cluster(&self, local: &Local) -> Result<String> {
         if cairn_vfs::snapshots::is_shown_in_snapshot(self.directory) {
             bail!("it is in a snapshot; name the live directory");
         }
         let mut path = PathBuf::from(quotas::path_of(local, InodeId(self.directory)).await?);
         path.extend(&self.rest);
-        Ok(Some(path.to_string_lossy().into_owned()))
+        Ok(path.to_string_lossy().into_owned())
     }
 }

@@ -2,8 +2,9 @@
 
 use crate::invocation::Invocation;
 use crate::report::Report;
-use crate::{Output, exit};
+use crate::{Output, error_code, exit};
 use anyhow::{Context, Result};
+use cairn_admin::Code;
 use cairn_command::facts::{Life, Stdout};
 use cairn_command::json::{self, Failure, Mode};
 use std::ffi::OsString;
@@ -13,12 +14,12 @@ use std::io::ErrorKind;
 pub fn run(invocation: &Invocation, command: impl FnOnce() -> Result<Report>) -> i32 {
     let result = capture(invocation, command);
     cairn_command::audit::finish(&result);
-    let failure = Failure::of(&result);
+    let failure = error_code::failure_of(&result);
     if let Some(failure) = failure.as_ref().filter(|_| result.is_err()) {
         eprintln!("cairn: {}", failure.message);
     }
     json::finish(failure.as_ref());
-    failure.map_or(exit::DONE, |it| it.code)
+    failure.map_or(exit::DONE, |it| it.exit_code)
 }
 
 /// Prints the help or the usage error with which parsing has ended, and returns the exit code.
@@ -33,7 +34,7 @@ pub fn print_parser_error(error: &clap::Error, words: &[OsString]) -> i32 {
         return exit::FAILED;
     }
     if asks_for_json(words) && json::begin(Mode::Value).is_ok() {
-        json::finish(Some(&Failure { code: exit::USAGE, message: reason(error) }));
+        json::finish(Some(&Failure { exit_code: exit::USAGE, code: Some(Code::Invalid), message: reason(error) }));
     }
     exit::USAGE
 }

@@ -1,11 +1,12 @@
 //! The `show` of a noun that has no layout of its own, and the `list` of some: one line for each field.
 
-use crate::exit::usage;
+use crate::exit::{coded, usage};
 use crate::quote::escape;
 use crate::report::Report;
 use crate::table;
 use crate::units::{format_seconds, format_time};
-use anyhow::{Result, bail};
+use anyhow::Result;
+use cairn_admin::Code;
 use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, format_size};
 use serde::Serialize;
@@ -86,7 +87,7 @@ impl Thing {
         items.retain(|item| self.keys.iter().any(|key| is_called(field(item, key), wanted)));
         let text = items.iter().map(|it| self.text(it)).collect::<Vec<_>>().join("\n\n");
         match items.len() {
-            0 => bail!("no {label} matches `{wanted}`; see `cairn {noun} list`"),
+            0 => Err(coded(Code::NotFound, format!("no {label} matches `{wanted}`; see `cairn {noun} list`"))),
             _ if self.is_shared => Ok(Report::text(items, text)),
             1 => Ok(Report::text(items.remove(0), text)),
             _ => Err(usage(format!("more than one {label} matches `{wanted}`; give its id"))),

@@ -1,5 +1,6 @@
 //! Exit codes, documented in `docs/guide/cli.md`.
 
+use cairn_admin::Code;
 use cairn_client::ConnectError;
 use cairn_client::cluster::ClusterFileError;
 use cairn_wire::auth::{AuthError, PasswordError};
@@ -35,6 +36,19 @@ pub struct Ended {
 /// An error that ends the program with [`USAGE`].
 pub fn usage(text: impl Into<String>) -> anyhow::Error {
     anyhow::Error::from(Usage(text.into()))
+}
+
+/// An error that the command line finds itself, with the code that the API would give it.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct Coded {
+    pub code: Code,
+    text: String,
+}
+
+/// An error that ends the program with [`FAILED`], and has `code` in its JSON.
+pub fn coded(code: Code, text: impl Into<String>) -> anyhow::Error {
+    anyhow::Error::from(Coded { code, text: text.into() })
 }
 
 /// The exit code for an error chain.

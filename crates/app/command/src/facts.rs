@@ -3,6 +3,7 @@
 //! The audit log, a bridge, `-o json`, the handling of SIGHUP and the completion read these from the parser's tree.
 
 use cairn_admin::access::Role;
+pub use cairn_admin::destruction::Destroys;
 use clap::ArgMatches;
 use clap::builder::{ArgExt, CommandExt};
 use std::path::PathBuf;
@@ -10,11 +11,13 @@ use std::path::PathBuf;
 /// The names under which an argument can make standard output a file of data.
 const STDOUT_PATHS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
-/// The facts of a command, as in `#[command(add = Facts::changes("POST /volumes").for_operators())]`.
+/// The facts of a command, as in `#[command(add = Facts::changes("POST /volumes", Destroys::Nothing))]`.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts {
     /// How the API makes the same change. `None` for a command that stays out of the audit log.
     pub change: Option<Api>,
+    /// With [`Destroys::More`], it needs `--yes`.
+    pub destroys: Destroys,
     /// The role with which a member or a manager's user may run it through a bridge. `None` if nobody may.
     pub remote_role: Option<Role>,
     /// How long it runs.
@@ -66,7 +69,7 @@ pub enum Mark {
     /// With it, the command changes nothing.
     DryRun,
     /// With it, a command that otherwise reads makes a change.
-    Changes(Api),
+    Changes(Api, Destroys),
     /// Its value is a volume, which the completion offers.
     Volume,
 }
@@ -79,6 +82,7 @@ impl Facts {
     /// A command that only reads, or that changes only this host.
     pub const READS: Self = Self {
         change: None,
+        destroys: Destroys::Nothing,
         remote_role: None,
         life: Life::Ends,
         stdout: Stdout::Report,
@@ -88,13 +92,13 @@ impl Facts {
     pub const DAEMON: Self = Self { life: Life::Daemon, ..Self::READS };
 
     /// A command that makes the same change as `route`, such as `POST /volumes`.
-    pub const fn changes(route: &'static str) -> Self {
-        Self { change: Some(Api::Route(route)), ..Self::READS }
+    pub const fn changes(route: &'static str, destroys: Destroys) -> Self {
+        Self { change: Some(Api::Route(route)), destroys, ..Self::READS }
     }
 
     /// A command that makes a change which the API cannot make.
-    pub const fn changes_without_route(reason: &'static str) -> Self {
-        Self { change: Some(Api::Lacks(reason)), ..Self::READS }
+    pub const fn changes_without_route(reason: &'static str, destroys: Destroys) -> Self {
+        Self { change: Some(Api::Lacks(reason)), destroys, ..Self::READS }
     }
 
     /// Lets members, and all users of a manager, run it.
@@ -127,7 +131,7 @@ impl Facts {
 impl Default for Facts {
     /// A command that declares nothing is audited, and no member may run it.
     fn default() -> Self {
-        Self::changes_without_route("it declares nothing")
+        Self::changes_without_route("it declares nothing", Destroys::More)
     }
 }
 

@@ -4,6 +4,7 @@
 //! nor a child process can write into the JSON.
 
 use crate::{exit, lines};
+use cairn_admin::Code;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -25,7 +26,9 @@ pub enum Mode {
 /// Why a command has failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    pub code: i32,
+    pub exit_code: i32,
+    /// The kind of error, if the API has one for it.
+    pub code: Option<Code>,
     /// What standard error says.
     pub message: String,
 }
@@ -157,24 +160,16 @@ fn outcome(failure: Option<&Failure>) -> Value {
 }
 
 impl Failure {
-    /// The failure, if any, of a command that has ended with an exit code or an error.
-    pub fn of(result: &anyhow::Result<i32>) -> Option<Self> {
-        match result {
-            Ok(exit::DONE) => None,
-            Ok(code) => Some(Self { code: *code, message: format!("the command ended with exit code {code}") }),
-            Err(error) => Some(Self { code: exit::code_of(error), message: exit::in_words(error) }),
-        }
-    }
-
     fn to_json(&self) -> Value {
-        let kind = match self.code {
+        let kind = match self.exit_code {
             exit::USAGE => "usage",
             exit::UNREACHABLE => "unreachable",
             exit::REFUSED => "authentication",
             exit::REVOKED => "revoked",
             _ => "failed",
         };
-        json!({"kind": kind, "exit_code": self.code, "message": self.message})
+        let code = self.code.map_or("failed", Code::name);
+        json!({"code": code, "kind": kind, "exit_code": self.exit_code, "message": self.message})
     }
 }
 
@@ -183,14 +178,18 @@ mod tests {
     use super::*;
 
     fn printed(mode: Mode, pieces: &[&str], code: i32) -> Option<Value> {
-        let failure = (code != exit::DONE).then(|| Failure { code, message: "why".to_owned() });
+        let failure = (code != exit::DONE).then(|| Failure {
+            exit_code: code,
+            code: Some(Code::Unavailable),
+            message: "why".to_owned(),
+        });
         let text = conclusion(mode, pieces.iter().map(|it| (*it).to_owned()).collect(), failure.as_ref())?;
         Some(serde_json::from_str(&text).expect("one value"))
     }
 
     #[test]
     fn whatever_a_command_prints_becomes_one_value() {
-        let error = json!({"kind": "unreachable", "exit_code": 3, "message": "why"});
+        let error = json!({"code": "unavailable", "kind": "unreachable", "exit_code": 3, "message": "why"});
         for (pieces, code, expected) in [
             (&[][..], 0, json!({"ok": true})),
             (&["a\nb", "7", "[x]"], 0, json!({"ok": true, "output": ["a", "b", "7", "[x]"]})),

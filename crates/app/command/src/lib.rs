@@ -7,10 +7,12 @@ pub mod lines;
 
 pub mod address;
 pub mod audit;
+pub mod confirm;
 pub mod context;
 mod discovery;
 pub mod exit;
 pub mod facts;
+pub mod input;
 pub mod json;
 pub mod lists;
 pub mod operations;

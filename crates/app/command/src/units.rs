@@ -1,17 +1,18 @@
 //! Sizes and durations as people type them.
 //!
 //! The metadata servers parse attributes and parameters with a fixed grammar that is part of the log's format. The
-//! command line accepts more spellings and sends plain numbers. A spelling with two readings is refused, or gets a
-//! warning where a script may rightly mean the one that is taken.
+//! command line accepts more spellings and sends plain numbers. A spelling with two readings is refused.
 
 use cairn_types::{BLOCK_SIZE_U64, Timestamp, parse_size};
 
-/// The length of the shortest month.
-const MONTH_SECONDS: u64 = 28 * 86_400;
 /// A bare number below this is more likely a count of minutes, hours or days than of seconds.
 const BARE_PERIOD_MIN: u64 = 60;
 /// A bare number up to this may be a count of days.
 const BARE_DAYS_MAX: u64 = 366;
+/// A bare number below this may be a count of minutes, hours or days to keep something.
+const BARE_RETENTION_MIN: u64 = 86_400;
+/// A bare number below this may be a count of mebibytes, gibibytes or tebibytes.
+const BARE_QUOTA_MIN: u64 = 1 << 20;
 
 /// Why a size, a rate, a duration or a time is refused, in words for the person who typed it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,30 +39,55 @@ pub fn size(text: &str) -> Result<u64, UnitError> {
         && !whole.starts_with('0')
     {
         let taken = cairn_types::format_size(bytes);
-        eprintln!("warning: `{text}` is taken as {taken}; if the dot groups digits, write {whole}{fraction}{unit}");
+        let choices = format!("write {whole}.{fraction}0{unit} for {taken}, or {whole}{fraction}{unit}");
+        return Err(UnitError(format!("the dot in `{text}` may group digits; {choices}")));
     }
     Ok(bytes)
 }
 
-/// As [`size`], for a quota. A bare number of less than one block gets a warning, because it stops all writes.
-pub fn quota(text: &str) -> Result<u64, UnitError> {
-    if let Ok(count @ 1..BLOCK_SIZE_U64) = text.trim().parse::<u64>() {
-        eprintln!("warning: `{text}` is taken as bytes; write {count}B for that, or {count}M, {count}G or {count}T");
-    }
-    size(text)
-}
-
-/// Parses bytes per second: `200M`, `200MB/s`, or `0`, `none`, `off` or `unlimited` for no limit. Bits are refused.
-pub fn rate(text: &str) -> Result<u64, UnitError> {
-    let trimmed = text.trim();
-    if ["none", "unlimited", "off"].iter().any(|word| trimmed.eq_ignore_ascii_case(word)) {
+/// Reads a limit with `parse`. Every limit is removed by `0`, `none`, `off` or `unlimited`, which give zero.
+fn limit(text: &str, parse: fn(&str) -> Result<u64, UnitError>) -> Result<u64, UnitError> {
+    let text = text.trim();
+    if ["none", "unlimited", "off"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
         return Ok(0);
     }
-    if trimmed.starts_with(['-', '\u{2212}']) {
-        return Err(UnitError("a limit cannot be negative; 0 removes it".to_owned()));
+    if text.starts_with(['-', '\u{2212}']) {
+        return Err(UnitError("a limit cannot be negative; 0 or `none` removes it".to_owned()));
     }
-    let per_second = ["/s", "/S", "/sec", "ps"].iter().find_map(|end| trimmed.strip_suffix(end));
-    let amount = per_second.unwrap_or(trimmed).trim_end();
+    parse(text)
+}
+
+/// Parses a limit of bytes, which needs a unit unless it is large.
+pub fn quota(text: &str) -> Result<u64, UnitError> {
+    limit(text, |text| match text.parse::<u64>() {
+        Ok(count @ 1..BARE_QUOTA_MIN) => {
+            Err(UnitError(format!("`{text}` has no unit; write {count}B, {count}M, {count}G or {count}T")))
+        }
+        _ => size(text),
+    })
+}
+
+/// Parses a limit of things, or of things per second: `500`, `20k`, `1.5k`, `2M`. These units are decimal.
+pub fn count(text: &str) -> Result<u64, UnitError> {
+    limit(text, |text| {
+        let number = text.strip_suffix("/s").unwrap_or(text);
+        let scaled = |ends: [char; 2], zeros| Some((number.strip_suffix(ends)?.trim_end(), zeros));
+        let (number, zeros) = scaled(['k', 'K'], 3).or(scaled(['m', 'M'], 6)).unwrap_or((number, 0));
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let count = format!("{whole}{fraction:0<zeros$}").parse().ok();
+        let count = count.filter(|_| !whole.is_empty() && fraction.len() <= zeros);
+        count.ok_or_else(|| UnitError(format!("`{text}` is not a whole number, such as 500, 1.5k or 2M")))
+    })
+}
+
+/// Parses a limit of bytes per second: `200M` or `200MB/s`. Bits are refused.
+pub fn rate(text: &str) -> Result<u64, UnitError> {
+    limit(text, bytes_per_second)
+}
+
+fn bytes_per_second(text: &str) -> Result<u64, UnitError> {
+    let per_second = ["/s", "/S", "/sec", "ps"].iter().find_map(|end| text.strip_suffix(end));
+    let amount = per_second.unwrap_or(text).trim_end();
     let bits = ["bits", "bit", "Bit", "BIT"].iter().find_map(|end| amount.strip_suffix(end));
     let Some(number) = bits.or(amount.strip_suffix('b')) else { return size(amount) };
     let bytes = size(number)?;
@@ -74,14 +100,7 @@ pub fn rate(text: &str) -> Result<u64, UnitError> {
     let as_bits = ((bytes as f64 * decimal / 8.0) as u64).div_ceil(1024);
     let as_bits = if as_bits >= 10 << 10 { format!("{}M", as_bits >> 10) } else { format!("{as_bits}K") };
     let choices = format!("write {as_bits} for so many bits, or {number} for so many bytes");
-    // `Gb/s` and `Gbps` are how bits are written. In `200mb/s` and `200Mb`, the case may be just careless.
-    let is_careless =
-        bits.is_none() && !trimmed.ends_with("ps") && (per_second.is_none() || amount == amount.to_lowercase());
-    if !is_careless {
-        return Err(UnitError(format!("`{text}` reads as bits per second, and limits are in bytes; {choices}")));
-    }
-    eprintln!("warning: `{text}` is taken as bytes per second; {choices}");
-    Ok(bytes)
+    Err(UnitError(format!("`{text}` reads as bits per second, and limits are in bytes; {choices}")))
 }
 
 /// The size of a volume as it was typed, or a change of that size.
@@ -138,35 +157,36 @@ impl VolumeSize {
     }
 }
 
-/// Parses a duration in whole seconds: `300`, `300s`, `5m`, `5 min`, `1h30m`, `2d`. `5M` is minutes, with a warning.
+/// Parses a duration in whole seconds: `300`, `300s`, `5m`, `5 min`, `1h30m`, `2d`.
 pub fn seconds(text: &str) -> Result<u64, UnitError> {
-    let seconds = plain_seconds(text)?;
     if let Some(count) = minutes_or_months(text) {
-        eprintln!("warning: in `{text}`, M is taken as minutes; write {count}m for that, or {count}months");
-    }
-    Ok(seconds)
-}
-
-/// As [`seconds`], for a time that decides how much history is kept, and that is `longest` seconds at most. `1M` is
-/// refused if that many months are possible.
-pub fn period(text: &str, longest: u64) -> Result<u64, UnitError> {
-    if let Some(count) =
-        minutes_or_months(text).filter(|count| count.parse().unwrap_or(0.0) <= (longest / MONTH_SECONDS) as f64)
-    {
         return Err(UnitError(format!("in `{text}`, M may be minutes or months; write {count}m or {count}months")));
     }
-    if let Ok(count @ 1..BARE_PERIOD_MIN) = text.trim().parse::<u64>() {
-        eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}m, {count}h or {count}d");
-    }
-    seconds(text)
+    plain_seconds(text)
 }
 
-/// As [`seconds`], for the lifetime of a token. A bare number that may be a count of days gets a warning.
+/// As [`seconds`], for the time between two runs.
+pub fn period(text: &str) -> Result<u64, UnitError> {
+    seconds_with_unit_below(text, BARE_PERIOD_MIN)
+}
+
+/// As [`seconds`], for the time after which something is deleted.
+pub fn retention(text: &str) -> Result<u64, UnitError> {
+    seconds_with_unit_below(text, BARE_RETENTION_MIN)
+}
+
+/// As [`seconds`], for the lifetime of a credential.
 pub fn lifetime(text: &str) -> Result<u64, UnitError> {
-    if let Ok(count @ 1..=BARE_DAYS_MAX) = text.trim().parse::<u64>() {
-        eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}d");
+    seconds_with_unit_below(text, BARE_DAYS_MAX + 1)
+}
+
+fn seconds_with_unit_below(text: &str, bare_min: u64) -> Result<u64, UnitError> {
+    match text.trim().parse::<u64>() {
+        Ok(count) if (1..bare_min).contains(&count) => {
+            Err(UnitError(format!("`{text}` has no unit; write {count}s, {count}m, {count}h or {count}d")))
+        }
+        _ => seconds(text),
     }
-    seconds(text)
 }
 
 /// The number before a capital `M`, unless days or hours before it, or seconds after it, show that it is minutes.
@@ -202,15 +222,10 @@ pub fn format_seconds(seconds: u64) -> String {
     if words.is_empty() { "0 s".to_owned() } else { words.join(" ") }
 }
 
-/// Parses a time in UTC: `2026-12-29`, `2026-12-29 14:30` or `2026-12-29T14:30:00Z`.
+/// Parses a time: `2026-12-29`, `2026-12-29 14:30` or `2026-12-29T14:30:00+01:00`. Without an offset it is in UTC.
 pub fn time(text: &str) -> Result<Timestamp, UnitError> {
-    let start = text.trim().trim_end_matches('Z');
-    let whole = format!("{start}{}", "0000-00-00T00:00:00".get(start.len().max(10)..).unwrap_or_default());
-    let since = humantime::parse_rfc3339_weak(&whole).ok().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
-    let is_complete = matches!(start.len(), 10 | 16 | 19..);
-    let nanos = since.filter(|_| is_complete).and_then(|since| since.as_nanos().try_into().ok());
-    nanos.map(Timestamp::from_nanos).ok_or_else(|| {
-        UnitError(format!("`{text}` is not a time; write it in UTC, as in 2026-12-29 or 2026-12-29T14:30"))
+    Timestamp::parse(text.trim()).ok_or_else(|| {
+        UnitError(format!("`{text}` is not a time; write 2026-12-29, or 2026-12-29T14:30 in UTC, or add an offset"))
     })
 }
 
@@ -226,12 +241,31 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_time_is_read_in_utc_with_or_without_its_end() {
-        for (text, seconds) in [("1970-01-02", 86_400), ("1970-01-01 01:02", 3720), ("1970-01-01T01:02:03Z", 3723)] {
-            assert_eq!(time(text), Ok(Timestamp::from_secs(seconds)), "{text}");
+    fn what_has_two_readings_is_refused_with_both() {
+        let refusals = [
+            (quota("500"), "500B, 500M, 500G"),
+            (retention("3600"), "3600s, 3600m"),
+            (period("30"), "30s, 30m"),
+            (lifetime("365"), "365d"),
+            (size("1.500G"), "1.5000G for 1.50 GiB, or 1500G"),
+            (rate("200Mb"), "200M for so many bytes"),
+        ];
+        for (refusal, choices) in refusals {
+            assert!(refusal.clone().unwrap_err().to_string().contains(choices), "{refusal:?}");
         }
-        for text in ["", "yesterday", "1970-01", "1970-01-01T1", "1970-01-01T01:02:03+02:00"] {
-            assert!(time(text).is_err(), "{text}");
+        let clear = [quota("1048576"), quota("5B"), retention("604800"), retention("30s"), period("60"), period("0")];
+        assert_eq!(clear, [1 << 20, 5, 604_800, 30, 60, 0].map(Ok));
+    }
+
+    #[test]
+    fn all_limits_take_the_same_forms() {
+        for parse in [quota, count, rate] {
+            assert_eq!(["0", "none", " Off ", "unlimited"].map(parse), [0; 4].map(Ok));
+            assert!(parse("-5").unwrap_err().to_string().contains("cannot be negative"));
+        }
+        assert_eq!(["500", " 20 K ", "1.5k", "2M", "7/s"].map(count), [500, 20_000, 1500, 2_000_000, 7].map(Ok));
+        for text in ["", "k", "0.5", "1.000", "1.0005k", "1,000", "2G", "99999999999999999M"] {
+            assert!(count(text).is_err(), "{text}");
         }
     }
 
@@ -270,7 +304,7 @@ mod tests {
 
     #[test]
     fn bits_are_refused_with_both_readings() {
-        for text in ["200M", "200MB/s", "200 MiB/s", "200MBps", "200mb/s", "200Mb"] {
+        for text in ["200M", "200MB/s", "200 MiB/s", "200MBps"] {
             assert_eq!(rate(text), Ok(200 << 20), "{text}");
         }
         for text in ["1Gb/s", "1 Gbit/s", "1Gbit", "1Gbps", "1GBit/s"] {
@@ -284,19 +318,18 @@ mod tests {
     }
 
     #[test]
-    fn a_capital_m_is_refused_where_months_are_possible() {
-        let within_a_year = |text| period(text, 366 * 86_400);
+    fn a_capital_m_is_refused_where_it_may_be_months() {
         for text in ["1M", " 12 M", "1Y6M", "1.5M", "1M15d"] {
-            assert!(within_a_year(text).unwrap_err().to_string().contains("minutes or months"), "{text}");
+            assert!(period(text).unwrap_err().to_string().contains("minutes or months"), "{text}");
         }
-        for (text, seconds) in [("15M", 900), ("1H5M", 3900), ("5M30S", 330), ("5MIN", 300), ("1months", 2_630_016)] {
-            assert_eq!(within_a_year(text), Ok(seconds), "{text}");
+        for (text, seconds) in [("1H5M", 3900), ("5M30S", 330), ("5MIN", 300), ("1months", 2_630_016)] {
+            assert_eq!(period(text), Ok(seconds), "{text}");
         }
     }
 
     #[test]
     fn durations_take_units() {
-        for text in ["300", " 300 ", "300s", "300 sec", "5m", "5M", "5 min", "4m60s"] {
+        for text in ["300", " 300 ", "300s", "300 sec", "5m", "5 min", "4m60s"] {
             assert_eq!(seconds(text), Ok(300), "{text}");
         }
         assert_eq!((seconds("1h30m"), seconds("1.5h")), (Ok(5400), Ok(5400)));

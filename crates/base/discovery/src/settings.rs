@@ -71,7 +71,7 @@ impl Settings {
     fn load_with(dir: &Path, variable: Option<&str>) -> Result<Self, SettingsError> {
         let path = dir.join(FILE);
         let mut settings = Self::default();
-        let text = match std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes)) {
+        let text = match cairn_types::text::read_file(&path) {
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => None,
             read => Some(read.map_err(|error| SettingsError::Read(path.clone(), error))?),
         };

@@ -36,7 +36,7 @@ struct Pem {
 
 impl Pem {
     fn read(path: &Path) -> Self {
-        let text = std::fs::read(path).and_then(|bytes| cairn_types::text::decode(&bytes));
+        let text = cairn_types::text::read_file(path);
         Self { path: path.to_owned(), text: text.map_err(|error| error.to_string()) }
     }
 

@@ -14,6 +14,7 @@ pub mod redundancy;
 pub mod reserve;
 pub mod text;
 mod timestamp;
+mod unique_fields;
 pub mod units;
 
 pub use global_id::GlobalId;
@@ -24,4 +25,5 @@ pub use network::Network;
 pub use redundancy::{FailureDomain, Redundancy, RedundancyError};
 pub use reserve::Reserve;
 pub use timestamp::{Timestamp, saturating_nanos};
+pub use unique_fields::UniqueFields;
 pub use units::{BLOCK_SIZE, BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, Duration, Instant, format_size, parse_size};

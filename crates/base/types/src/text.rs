@@ -2,7 +2,11 @@
 
 use std::borrow::Cow;
 use std::fmt::Write;
-use std::io;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// The largest text file that is read.
+pub const FILE_SIZE_MAX: u64 = 1 << 20;
 
 /// True for a character that ends a line, controls a terminal or reorders the text around it.
 pub fn needs_escape(c: char) -> bool {
@@ -52,18 +56,33 @@ pub fn shell_quote(word: impl AsRef<std::ffi::OsStr>) -> String {
 /// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one, as Windows tools save it.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] for anything else, as `std::fs::read_to_string` reports it.
+/// [`ErrorKind::InvalidData`] for anything else.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let utf16 = |body: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Option<Vec<u16>> = body.chunks(2).map(|pair| pair.try_into().ok().map(unit)).collect();
-        String::from_utf16(&units?).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, body @ ..] => utf16(body, u16::from_le_bytes),
-        [0xfe, 0xff, body @ ..] => utf16(body, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, body @ ..] | body => std::str::from_utf8(body).ok().map(str::to_owned),
-    };
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8 text"))
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed || text.contains('\0') {
+        return Err(io::Error::new(ErrorKind::InvalidData, "it is not UTF-8 text, or UTF-16 with a byte order mark"));
+    }
+    Ok(text.into_owned())
+}
+
+/// Reads all of `input`, and [decodes](decode) it.
+///
+/// # Errors
+/// Also [`ErrorKind::FileTooLarge`] beyond [`FILE_SIZE_MAX`].
+pub fn read(input: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if input.take(FILE_SIZE_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_SIZE_MAX {
+        return Err(io::Error::new(ErrorKind::FileTooLarge, "it is larger than 1 MiB"));
+    }
+    decode(&bytes)
+}
+
+/// As [`read`], for the file at `path`.
+///
+/// # Errors
+/// Also if it cannot be opened.
+pub fn read_file(path: &Path) -> io::Result<String> {
+    read(std::fs::File::open(path)?)
 }
 
 #[cfg(test)]
@@ -97,6 +116,9 @@ mod tests {
         for bytes in [&b"ab"[..], b"\xef\xbb\xbfab", b"\xff\xfea\0b\0", b"\xfe\xff\0a\0b"] {
             assert_eq!(decode(bytes).unwrap(), "ab");
         }
-        assert!(decode(b"\xff\xfea").is_err() && decode(b"\xe4").is_err());
+        for bytes in [&b"\xff\xfea"[..], b"\xe4", b"a\0b\0", b"\xff\xfe\0\0a\0\0\0"] {
+            assert_eq!(decode(bytes).unwrap_err().kind(), ErrorKind::InvalidData);
+        }
+        assert_eq!(read(io::repeat(b'x')).unwrap_err().kind(), ErrorKind::FileTooLarge);
     }
 }

@@ -1,5 +1,8 @@
 //! Wall-clock time.
 
+use jiff::civil::{DateTime, Time};
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, AddAssign, Sub};
 use std::time::Duration;
@@ -57,27 +60,19 @@ impl Timestamp {
         Duration::from_nanos(self.0.abs_diff(other.0))
     }
 
+    /// Reads a date of ISO 8601, with or without a time. Without an offset it is in UTC. The result saturates.
+    pub fn parse(text: &str) -> Option<Self> {
+        let pieces = Pieces::parse(text).ok()?;
+        let offset = pieces.to_numeric_offset().or(pieces.time_zone_annotation().is_none().then_some(Offset::UTC))?;
+        let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
+        let since = local.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0));
+        let since = since - offset.duration_since(Offset::UTC);
+        Some(Self::EPOCH + Duration::try_from(since).unwrap_or_default())
+    }
+
     /// RFC 3339 in UTC with milliseconds.
-    ///
-    /// Source: Howard Hinnant, "chrono-compatible low-level date algorithms" (civil_from_days).
     pub fn to_rfc3339(self) -> String {
-        let seconds = self.as_secs();
-        let millis = self.as_millis() % 1000;
-        let days = seconds / 86_400;
-        let second = seconds % 86_400;
-        let shifted = days + 719_468; // Days since 0000-03-01, so that leap days end a year.
-        let era = shifted / 146_097;
-        let day_of_era = shifted % 146_097;
-        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month_from_march = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-        let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-        let year = era * 400 + year_of_era + u64::from(month <= 2);
-        let hour = second / 3600;
-        let minute = second / 60 % 60;
-        let second = second % 60;
-        format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
+        format!("{:.3}", jiff::Timestamp::UNIX_EPOCH + self.saturating_since(Self::EPOCH))
     }
 }
 
@@ -123,6 +118,26 @@ mod tests {
         assert_eq!(Timestamp::from_secs(u64::MAX), Timestamp::MAX);
         assert_eq!(Timestamp::EPOCH.saturating_since(time), Duration::ZERO);
         assert_eq!(Timestamp::EPOCH.abs_diff(time), Duration::from_secs(5));
+    }
+
+    #[test]
+    fn a_time_is_in_utc_unless_it_has_an_offset() {
+        for (text, millis) in [
+            ("1970-01-02", 86_400_000),
+            ("1970-01-01 01:02", 3_720_000),
+            ("1970-01-01T01:02:03Z", 3_723_000),
+            ("1970-01-01T03:02:03.83+02:00", 3_723_830),
+            ("1970-01-01 00:02:03-01", 3_723_000),
+            ("19700101T010203.004Z", 3_723_004),
+            ("1900-01-01", 0),
+        ] {
+            assert_eq!(Timestamp::parse(text), Some(Timestamp::from_millis(millis)), "{text}");
+        }
+        assert_eq!(Timestamp::parse("9999-12-31T23:59:59Z"), Some(Timestamp::MAX));
+        for text in ["", "yesterday", "1970-01", "1970-02-30", "1970-01-01T1", "1970-01-01T01:02[Europe/Berlin]"] {
+            assert_eq!(Timestamp::parse(text), None, "{text}");
+        }
+        assert_eq!(Timestamp::from_nanos(1_999_999_999).to_rfc3339(), "1970-01-01T00:00:01.999Z");
     }
 
     #[test]

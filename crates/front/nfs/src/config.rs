@@ -57,6 +57,21 @@ pub struct NewExport {
     pub replace: bool,
 }
 
+/// A change of an export. What is absent stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NfsExportChange)]
+pub struct ExportChange {
+    /// Replaces its networks. Without any, only loopback connections are accepted.
+    pub networks: Option<Vec<String>>,
+    /// Refuses changes.
+    pub read_only: Option<bool>,
+    /// Maps user and group 0 to 65534.
+    pub root_squash: Option<bool>,
+    /// Accepts calls only from ports below 1024.
+    pub privileged_ports: Option<bool>,
+}
+
 impl From<ExportRecord> for Export {
     fn from(record: ExportRecord) -> Self {
         let ExportRecord { read_only, root_squash, privileged_ports, .. } = record;
@@ -148,6 +163,27 @@ pub fn add<'a>(handle: &'a Handle, new: &'a NewExport) -> BoxFuture<'a, Result<E
         }
         store.commit(batch.put(key, &record)).await?;
         Ok(record.into())
+    })
+}
+
+/// Changes the export with this path or id. Clients stay mounted.
+///
+/// # Errors
+/// See the module.
+pub fn set<'a>(handle: &'a Handle, name: &'a str, change: ExportChange) -> BoxFuture<'a, Result<Export, Error>> {
+    Box::pin(async move {
+        let path = normalize(name).ok();
+        let old = list(handle).await?.into_iter().find(|it| path.as_ref() == Some(&it.path) || it.id == name);
+        let old = old.ok_or_else(|| MdsError::NotFound(format!("the export {name:?}")))?;
+        let new = NewExport {
+            path: old.path,
+            networks: change.networks.unwrap_or(old.networks),
+            read_only: change.read_only.unwrap_or(old.read_only),
+            root_squash: change.root_squash.or(Some(old.root_squash)),
+            privileged_ports: change.privileged_ports.or(Some(old.privileged_ports)),
+            replace: true,
+        };
+        add(handle, &new).await
     })
 }
 

@@ -59,14 +59,17 @@ impl NewKey {
         let document: Value = match (&self.policy, self.bucket.is_some() || self.prefix.is_some() || self.read_only) {
             (None, false) => return Ok(None),
             (None, true) => self.policy_of_limits()?,
-            (Some(text), false) => serde_json::from_str(text).map_err(|error| format!("the policy: {error}"))?,
+            (Some(text), false) => {
+                let document = serde_json::from_str::<cairn_types::UniqueFields>(text).and_then(|_| text.parse());
+                document.map_err(|error| format!("the policy: {error}"))?
+            }
             (Some(_), true) => return Err("give either a policy, or a bucket, a prefix and read-only".into()),
         };
         let text = document.to_string();
         if text.len() > POLICY_SIZE_MAX {
             return Err(format!("the policy of a key has at most {POLICY_SIZE_MAX} bytes"));
         }
-        Policy::parse_for_key(&text).and_then(|it| it.check_actions()).map_err(|why| format!("the policy: {why}"))?;
+        Policy::parse_for_key(&text).and_then(|it| it.check_terms()).map_err(|why| format!("the policy: {why}"))?;
         Ok(Some(text))
     }
 

@@ -532,7 +532,13 @@ impl Catalog {
         self.change(plan).await
     }
 
-    /// Deletes a bucket with all its objects, versions and uploads, including locked ones. With `id`, only that one.
+    /// As [`Catalog::delete_bucket`], unless its settings have changed since it was read. Returns true if it has.
+    #[boxed]
+    pub async fn delete_bucket_as_read(&self, bucket: &Bucket) -> Result<bool, Error> {
+        self.remove_bucket(bucket, None).await
+    }
+
+    /// Deletes a bucket that Cairn made for itself, with all its objects, also locked ones. With `id`, only that one.
     #[boxed]
     pub async fn delete_bucket(&self, name: &str, id: Option<&str>) -> Result<(), Error> {
         let bucket = self.refresh().await?.bucket(name).await?.ok_or_else(|| no_bucket(name))?;

@@ -577,7 +577,8 @@ impl Catalog {
             // A split changes the generation, so this is read again after one.
             let shards = self.layout().await?.map_or(0, |layout| layout.map().count);
             let current = view.bucket(&bucket.name).await?;
-            if !current.is_some_and(|it| it.id == bucket.id && epoch.is_none_or(|epoch| epoch == it.epoch)) {
+            let is_same = |it: &Bucket| epoch.map_or(it.documents == bucket.documents, |epoch| epoch == it.epoch);
+            if !current.is_some_and(|it| it.id == bucket.id && is_same(&it)) {
                 return Ok::<_, Error>((None, false));
             }
             let mut batch = self.audit.clone().delete(format!("{BUCKETS}{}", bucket.name));

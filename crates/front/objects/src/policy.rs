@@ -6,12 +6,10 @@ mod rename;
 pub use rename::{Rename, Renamed};
 
 use crate::catalog::User;
-use cairn_types::Network;
+use cairn_types::{Network, Timestamp, UniqueFields};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// The largest policy of a bucket.
 pub const SIZE_MAX: usize = 20 << 10;
@@ -198,10 +196,9 @@ fn order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
 
 /// Seconds since 1970, from that number or from a date with or without a time.
 fn seconds(text: &str) -> Option<i64> {
-    let date = |suffix| OffsetDateTime::parse(&format!("{text}{suffix}"), &Rfc3339).ok();
     // Four digits would be a year.
     let number = text.parse().ok().filter(|_| text.len() > 4);
-    number.or_else(|| Some(date("").or_else(|| date("T00:00:00Z"))?.unix_timestamp()))
+    number.or_else(|| Some(Timestamp::parse(text)?.as_secs().cast_signed()))
 }
 
 fn date_order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
@@ -356,6 +353,12 @@ impl Policy {
         Self::read(text, false).map_err(PolicyError::Malformed)
     }
 
+    /// As [`Policy::parse`], for one that is about to be stored. A stored one must open whatever it has.
+    pub fn parse_new(text: &str) -> Result<Self, PolicyError> {
+        serde_json::from_str::<UniqueFields>(text).map_err(|error| PolicyError::Malformed(error.to_string()))?;
+        Self::parse(text)
+    }
+
     /// Reads the policy of an access key, which names no principal.
     pub fn parse_for_key(text: &str) -> Result<Self, PolicyError> {
         Self::read(text, true).map_err(PolicyError::Malformed)
@@ -405,14 +408,27 @@ impl Policy {
         resources.filter_map(|it| expand(it, user)).any(|it| is_in_bucket(&it, bucket))
     }
 
-    pub(crate) fn check_actions(&self) -> Result<(), PolicyError> {
+    /// Refuses an action or a value that no request can match.
+    pub(crate) fn check_terms(&self) -> Result<(), PolicyError> {
+        for (name, key, values) in self.0.iter().flat_map(Statement::conditions) {
+            let (is_valid, wanted): (fn(&str) -> bool, _) = match name.strip_suffix("IfExists").unwrap_or(name) {
+                "Bool" | "Null" => (|text| text.to_lowercase().parse::<bool>().is_ok(), "true or false"),
+                name if name.starts_with("Numeric") => {
+                    (|text| text.parse().is_ok_and(f64::is_finite), "a plain number")
+                }
+                _ => continue,
+            };
+            if let Some(value) = values.iter().map(text_of).find(|value| !is_valid(value)) {
+                return Err(PolicyError::Malformed(format!("`{key}` is compared with `{value}`; write {wanted}")));
+            }
+        }
         let mut actions = self.0.iter().flat_map(|it| it.action.iter().chain(&it.not_action)).flat_map(OneOrMany::iter);
         actions.find(|it| !is_action(it)).map_or(Ok(()), |action| Err(PolicyError::UnknownAction(action.clone())))
     }
 
     /// Refuses a new policy that names an unknown action or user, or another bucket. Such a `Deny` would deny nothing.
     pub fn check_names(&self, bucket: &str, users: &[User]) -> Result<(), PolicyError> {
-        self.check_actions()?;
+        self.check_terms()?;
         for statement in &self.0 {
             let mut resources = statement.resource.iter().flat_map(OneOrMany::iter);
             if let Some(resource) = resources.find(|it| !is_in_bucket(it, bucket)) {

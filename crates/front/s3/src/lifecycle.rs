@@ -12,9 +12,13 @@ use cairn_service::{Backoff, Duty};
 use hyper::HeaderMap;
 use s3s::dto::{BucketLifecycleConfiguration, LifecycleRule, Tag, TimestampFormat};
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const RULES_MAX: usize = 1000;
+/// Counting what new rules would delete ends here.
+const COUNTED_MAX: u64 = 10_000;
 /// The end of the last year that a date can be written for.
 const DATE_MS_MAX: u64 = 253_402_300_799_000;
 const PASSES_PER_DAY: u32 = 24;
@@ -198,7 +202,15 @@ struct Pass<'a> {
     objects: &'a Objects,
     bucket: &'a Bucket,
     rules: Rules,
-    shard: u16,
+    purpose: Purpose<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    /// Deletes what is due in a shard.
+    Expire { shard: u16 },
+    /// Counts what is due in all shards, and is not under the `old` rules.
+    Count { old: &'a Rules, count: &'a AtomicU64 },
 }
 
 impl Pass<'_> {
@@ -209,6 +221,12 @@ impl Pass<'_> {
         let mut object = listed.clone();
         if role != Role::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
             object.attributes.tags = objects.get(bucket, key, version, false).await?.object.attributes.tags;
+        }
+        if let Purpose::Count { old, count } = self.purpose {
+            let now = clock::present_ms();
+            let is_new = self.rules.is_due(key, &object, role, now) && !old.is_due(key, &object, role, now);
+            count.fetch_add(u64::from(is_new && !object.is_delete_marker), Relaxed);
+            return Ok(());
         }
         if !clock::expiry_ms().is_ok_and(|now| self.rules.is_due(key, &object, role, now)) {
             return Ok(());
@@ -231,11 +249,15 @@ impl Pass<'_> {
         let mut previous_entry: Option<(String, u64, i32)> = None;
         loop {
             // The rules or the versioning state may have changed during a long pass.
-            if self.objects.catalog().refresh().await?.bucket(&self.bucket.name).await?.as_deref() != Some(self.bucket)
-            {
+            let present = self.objects.catalog().refresh().await?.bucket(&self.bucket.name).await?;
+            if matches!(self.purpose, Purpose::Expire { .. }) && present.as_deref() != Some(self.bucket) {
                 return Ok(());
             }
-            let page = self.objects.list_shards(self.bucket, &listing, &[self.shard]).await?;
+            let page = match self.purpose {
+                Purpose::Expire { shard } => self.objects.list_shards(self.bucket, &listing, &[shard]).await?,
+                Purpose::Count { count, .. } if count.load(Relaxed) >= COUNTED_MAX => return Ok(()),
+                Purpose::Count { .. } => self.objects.list(self.bucket, &listing).await?,
+            };
             // The last entry of a full page is only looked at, and starts the next page.
             let count = page.entries.len() - usize::from(page.is_truncated);
             for (n, Entry { key, object, is_latest }) in page.entries[..count].iter().enumerate() {
@@ -263,9 +285,32 @@ impl Pass<'_> {
     }
 }
 
+/// The objects and versions that `rules` would delete at once, and those of the bucket do not.
+pub async fn newly_due(objects: &Objects, bucket: &Bucket, mut rules: Vec<LifecycleRule>) -> Result<Option<String>> {
+    validate(&mut rules)?;
+    let old = Rules::of(bucket, DAY_MS)?;
+    rules.retain(|rule| {
+        let deletes = rule.expiration.is_some() || rule.noncurrent_version_expiration.is_some();
+        deletes && rule.status.as_str() == "Enabled"
+    });
+    if rules.is_empty() {
+        return Ok(None);
+    }
+    if !objects.find_gateway().await? {
+        let is_used = objects.catalog().usage().await?.get(&bucket.id).is_some_and(|usage| usage.objects > 0);
+        return Ok(is_used.then(|| "the objects that are past them, which only a gateway can count".to_owned()));
+    }
+    let count = AtomicU64::new(0);
+    let purpose = Purpose::Count { old: &old, count: &count };
+    Pass { objects, bucket, rules: Rules { rules, day_ms: DAY_MS }, purpose }.run(Kind::Versions).await?;
+    let count = count.into_inner();
+    let or_more = if count >= COUNTED_MAX { " or more" } else { "" };
+    Ok((count > 0).then(|| format!("{count}{or_more} object(s) or version(s) that are past them already")))
+}
+
 async fn apply_to_bucket(objects: &Objects, bucket: &Bucket, day_ms: u64) -> Result {
     for shard in objects.own_shards().await? {
-        let pass = Pass { objects, bucket, rules: Rules::of(bucket, day_ms)?, shard };
+        let pass = Pass { objects, bucket, rules: Rules::of(bucket, day_ms)?, purpose: Purpose::Expire { shard } };
         pass.run(Kind::Versions).await?;
         pass.run(Kind::Uploads).await?;
     }

@@ -53,6 +53,12 @@ pub enum ImageError {
         /// The size of the file.
         size: u64,
     },
+    /// It cannot be a whole disk, for the described reason.
+    #[error("this is not a whole disk: {0}; get the rest of it, or force the import")]
+    NotWhole(String),
+    /// Its format was not given, and it may be a disk whose guest has written a qcow2 image to its start.
+    #[error("it starts as a qcow2 image and has data beyond the end of that; choose the format raw or qcow2")]
+    BeyondQcow2,
     /// It contradicts the specification in the described way.
     #[error("the image is damaged: {0}; examine it with `qemu-img check`")]
     Damaged(String),

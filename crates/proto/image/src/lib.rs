@@ -4,8 +4,10 @@
 //! header claims (I19).
 
 mod detect;
+mod disk;
 mod error;
 pub mod qcow2;
 
 pub use detect::{Format, HEAD_SIZE, detect};
+pub use disk::{TABLE_SIZE, check_whole};
 pub use error::ImageError;

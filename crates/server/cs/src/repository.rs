@@ -399,7 +399,7 @@ pub fn read_identity(dir: &Path) -> Result<CsIdentity, RepositoryError> {
         let what = format!("{} bytes is too large for an identity file", metadata.len());
         return Err(RepositoryError::Conf { path, line: 0, what });
     }
-    let text = std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes));
+    let text = cairn_types::text::read_file(&path);
     let text = text.map_err(system("read", &path))?;
     CsIdentity::from_text(&path, &text)
 }

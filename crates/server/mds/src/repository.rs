@@ -333,7 +333,7 @@ impl Repository {
     /// [`RepositoryError`] when it is no repository, or is damaged.
     pub fn read_identity(dir: &Path) -> Result<Identity, RepositoryError> {
         let path = dir.join("mds.json");
-        let text = match std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes)) {
+        let text = match cairn_types::text::read_file(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(RepositoryError::NotARepository { path: dir.to_owned() });

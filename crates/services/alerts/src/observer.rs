@@ -215,7 +215,8 @@ impl Observer {
             let ask::Page { items: volumes, is_last } =
                 client.ask(ask::VolumeList { after, limit: LIST_MAX as u32 }).await?;
             pages += 1;
-            for info in volumes.iter().filter(|info| info.name != cairn_metrics::HISTORY_VOLUME) {
+            let kept = volumes.iter().filter(|info| !cairn_admin::trash::holds(info.volume, &info.name));
+            for info in kept.filter(|info| info.name != cairn_metrics::HISTORY_VOLUME) {
                 let key = (info.redundancy.replicas(), info.redundancy.minimum(), info.failure_domain as u8, info.tier);
                 let is_met = *met.entry(key).or_insert_with(|| layout.shortfall(Placement::of_volume(info)).is_none());
                 let placement =

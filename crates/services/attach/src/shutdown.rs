@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 const ASK_MAX: Duration = Duration::from_secs(5);
 const SYNC_MAX: Duration = Duration::from_secs(25);
+const INIT_FIFO: &str = "/run/initctl";
 const SYSTEMD_DIR: &str = "run/systemd/system";
 /// The host's files, in a privileged container that shares its process ids.
 const ROOT_OF_INIT: &str = "/proc/1/root";
@@ -44,9 +45,15 @@ fn systemd_root() -> Option<&'static str> {
     ["/", ROOT_OF_INIT].into_iter().find(|root| Path::new(root).join(SYSTEMD_DIR).exists())
 }
 
-/// Without systemd, a shutdown cannot be told from a restart.
+/// Without systemd or runlevels, a shutdown cannot be told from a restart.
 pub fn can_be_noticed() -> bool {
-    systemd_root().is_some()
+    systemd_root().is_some() || Path::new(INIT_FIFO).exists()
+}
+
+/// With System V init, the host halts in runlevel 0 and reboots in 6.
+async fn is_in_last_runlevel() -> bool {
+    let asked = timeout(ASK_MAX, Command::new("/sbin/runlevel").kill_on_drop(true).output()).await;
+    matches!(asked, Ok(Ok(output)) if matches!(output.stdout.trim_ascii(), [_, b' ', b'0' | b'6']))
 }
 
 /// Returns true if the host shuts down. It asks each time.
@@ -56,7 +63,7 @@ pub async fn has_begun_by_now() -> bool {
     if std::fs::read("/proc/1/comm").is_ok_and(|name| name.starts_with(b"systemd-shutdow")) {
         return true;
     }
-    let Some(root) = systemd_root() else { return false };
+    let Some(root) = systemd_root() else { return can_be_noticed() && is_in_last_runlevel().await };
     let mut command = Command::new("systemctl");
     if root == ROOT_OF_INIT {
         // SAFETY: the call is async-signal-safe, and a path this short needs no allocation.

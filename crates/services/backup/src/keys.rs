@@ -165,9 +165,7 @@ impl KeyMaterial {
         let source = self.secret.as_ref().ok_or_else(no_secret)?;
         // A pipe delivers it only once.
         let secret = source.read().await?;
-        let open =
-            |key: &WrappedKey| key.parts().ok().and_then(|(id, it)| MasterKey::from_wrapped(&it, &secret, &id.0));
-        all.iter().find_map(open).ok_or_else(|| {
+        all.iter().find_map(|key| key.unwrap_with(&secret)).ok_or_else(|| {
             Error::refused(format!(
                 "wrong secret for key {name}: {source} does not unwrap it; after a rotation, {advice}"
             ))

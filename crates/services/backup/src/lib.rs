@@ -29,6 +29,7 @@ mod objects;
 pub mod offline;
 mod omissions;
 pub mod policies;
+pub mod policy_losses;
 mod presence;
 pub mod probes;
 pub mod protection;

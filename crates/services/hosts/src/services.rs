@@ -296,21 +296,32 @@ async fn commit(local: &Local, batch: Batch, text: String) -> Result<()> {
     Ok(())
 }
 
-/// Places a service on hosts, or replaces its options there. Returns the ids of the hosts.
+/// Places a service on hosts. `change` makes its options on each from the present ones. Returns the ids of the hosts.
 #[boxed]
-pub async fn add(local: &Local, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<String>> {
-    options.check(kind)?;
+pub async fn add(
+    local: &Local,
+    kind: Kind,
+    hosts: &[String],
+    change: &dyn Fn(Options) -> Result<Options>,
+) -> Result<Vec<String>> {
+    let store = crate::store(local);
     let inventory = Inventory::read(local).await?;
     let hosts = choose(&inventory, hosts)?;
-    let single = options.listen.as_ref().and_then(|text| network::parse(text).ok()?.single());
-    if let Some(ip) = single.filter(|ip| hosts.len() > 1 && !ip.is_unspecified() && !ip.is_loopback()) {
+    let named = change(Options::default()).ok().and_then(|options| network::parse(&options.listen?).ok()?.single());
+    if let Some(ip) = named.filter(|ip| hosts.len() > 1 && !ip.is_unspecified() && !ip.is_loopback()) {
         return Err(Error::Invalid(format!("only one host can listen on {ip}; give its network, such as {ip}/24")));
     }
-    let mut options = options.clone();
-    if options.exposes_http(kind) {
-        options.tls = Hardening::read(&crate::store(local)).await?.refuses(UnsafeSetting::S3_HTTP);
+    let present = wishes(&store, None).await?;
+    let mut batch = Batch::new();
+    for host in &hosts {
+        let old = present.iter().find(|wish| wish.kind == kind && wish.host_id == host.id);
+        let mut options = change(old.map(|wish| wish.options.clone()).unwrap_or_default())?;
+        options.check(kind)?;
+        if options.exposes_http(kind) {
+            options.tls = Hardening::read(&store).await?.refuses(UnsafeSetting::S3_HTTP);
+        }
+        batch = batch.put(key(&host.id, kind), &options);
     }
-    let batch = hosts.iter().fold(Batch::new(), |batch, host| batch.put(key(&host.id, kind), &options));
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     commit(local, batch, format!("{kind} was placed on {}", names.join(", "))).await?;
     Ok(hosts.iter().map(|host| host.id.clone()).collect())

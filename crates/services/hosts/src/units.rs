@@ -100,13 +100,13 @@ impl Unit {
 
 /// The address on which the chunk server in a directory is set to listen.
 pub(crate) fn listen_address(dir: &Path) -> Option<SocketAddr> {
-    let options = cairn_types::text::decode(&std::fs::read(dir.join(cairn_cs::repository::OPTIONS_FILE)).ok()?).ok()?;
+    let options = cairn_types::text::read_file(&dir.join(cairn_cs::repository::OPTIONS_FILE)).ok()?;
     serde_json::from_str::<serde_json::Value>(&options).ok()?["listen"].as_str()?.parse().ok()
 }
 
 /// The identity in the directory of a metadata server, which may be running.
 pub fn mds_identity(dir: &Path) -> Option<cairn_mds::repository::Identity> {
-    serde_json::from_str(&cairn_types::text::decode(&std::fs::read(dir.join("mds.json")).ok()?).ok()?).ok()
+    serde_json::from_str(&cairn_types::text::read_file(&dir.join("mds.json")).ok()?).ok()
 }
 
 /// The units of one cluster on this host. All methods block.

@@ -24,8 +24,9 @@ pub use service_metrics::metric_catalogue;
 
 /// What a file of routes needs.
 pub(crate) mod prelude {
+    pub(crate) use crate::http::consent::Confirm;
     pub(crate) use crate::http::endpoint::routes;
-    pub(crate) use crate::http::extract::{Admin, Json, Operator, Path, Query, Viewer};
+    pub(crate) use crate::http::extract::{Admin, Change, Json, Operator, Path, Query, Viewer};
     pub(crate) use crate::http::page::{Page, PageQuery};
     pub(crate) use crate::http::problem::{ApiResult, Problem};
     pub(crate) use crate::http::rules::Rules;

@@ -8,12 +8,14 @@
 mod calendar;
 mod copy;
 mod directories;
+mod losses;
 mod policy;
 mod retention;
 mod runner;
 mod scheduler;
 
 pub use directories::PolicyDirectoryStatus;
+pub use losses::check_change;
 pub use policy::{
     PREFIX, Policy, PolicyCopy, PolicyError, PolicyInfo, PolicyStatus, RULES_PREFIX, check_name, choose, create,
     delete, get, list, peer_name_key, update,

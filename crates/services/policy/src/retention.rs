@@ -5,14 +5,11 @@ use crate::calendar::{Calendar, DAY_SECONDS, HOUR_SECONDS, Period};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::time::UNIX_EPOCH;
 use utoipa::ToSchema;
 
 /// A time as part of a name, to the millisecond: `20260131T235900.000Z`.
 pub fn stamp(time: Timestamp) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH))
-        .to_string()
-        .replace(['-', ':'], "")
+    time.to_rfc3339().replace(['-', ':'], "")
 }
 
 /// How many snapshots to keep. A snapshot stays while any of the rules keeps it.

@@ -293,10 +293,7 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
 /// The time at the end of a name: the inverse of [`crate::stamp`].
 pub fn time_of(name: &str) -> Option<Timestamp> {
     let time = name.rsplit('-').next()?;
-    let part = |range: std::ops::Range<usize>| time.get(range);
-    let text = format!("{}-{}-{}:{}:{}", part(0..4)?, part(4..6)?, part(6..11)?, part(11..13)?, time.get(13..)?);
-    let since_epoch = humantime::parse_rfc3339(&text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
-    since_epoch.as_nanos().try_into().ok().map(Timestamp::from_nanos)
+    Timestamp::parse(time).filter(|_| time.ends_with('Z') && time.find('T') == Some(8) && time.len() > 15)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The configuration parameters of the cluster.
 
+use crate::destruction::Consent;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
@@ -44,6 +45,19 @@ pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
         Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc, unit: unit.name() })
     };
     Ok(values(client).await?.into_iter().filter_map(describe).collect())
+}
+
+/// As [`set`], for an operator, who must confirm that the audit log loses events.
+#[boxed]
+pub async fn change(client: &LocalClient, pairs: Vec<(String, String)>, consent: Consent) -> Result<()> {
+    let present = list(client).await?;
+    let loss = |(key, value): &(String, String)| {
+        let old = present.iter().find(|old| old.key == key && key.starts_with("mds.audit."))?;
+        let is_lower = (old.min..old.value).contains(&value.parse().ok()?);
+        is_lower.then(|| format!("the audit events beyond {key}={value}"))
+    };
+    consent.check("a lower limit", pairs.iter().filter_map(loss))?;
+    set(client, pairs).await
 }
 
 /// Sets all of the parameters, or none if one of them is invalid.

@@ -3,6 +3,7 @@
 //! A path starts at the root of the cluster, with or without its first slash. It has no `..`, and symbolic links in it
 //! are not followed, so that whoever may write below a directory cannot redirect an operation on it.
 
+use crate::projects::{self, Project};
 use crate::quotas::{self, Quota, QuotaChange};
 use crate::{Error, Local, Result, directory_snapshots};
 use cairn_macros::boxed;
@@ -270,9 +271,31 @@ struct PendingDirectory {
     refills: u32,
 }
 
+/// Fails where [`remove_tree`] would before it removes anything.
+#[boxed]
+pub async fn check_removable(local: &Local, path: &str) -> Result<()> {
+    let top = pending_at(local, path).await?;
+    check_no_project_within(local, &top.path).await?;
+    directory_snapshots::check_none_within(local, &top.path).await
+}
+
+/// The metadata servers refuse only the last step, by which time the files would be gone.
+async fn check_no_project_within(local: &Local, path: &str) -> Result<()> {
+    for Project { name, directory, .. } in projects::list(local).await? {
+        if let Some(directory) = directory.filter(|directory| std::path::Path::new(directory).starts_with(path)) {
+            let advice = format!("delete what is in it, and give it up with `cairn project set {name} --directory ''`");
+            return Err(Error::Refused(format!(
+                "{directory:?} is the directory of project {name}, and stays; {advice}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Prepares the removal of a directory, and deletes the snapshots that its next backups would build on.
 async fn prepare_removal(local: &Local, path: &str, is_recursive: bool) -> Result<PendingDirectory> {
     let top = pending_at(local, path).await?;
+    check_no_project_within(local, &top.path).await?;
     let bases = directory_snapshots::bases_within(local, &top.path).await?;
     if !bases.is_empty() && !is_recursive && !entries(local, top.inode, 0).await?.0.is_empty() {
         return Err(Error::Refused(format!("{:?} is not empty", top.path)));

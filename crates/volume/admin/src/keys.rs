@@ -18,6 +18,7 @@ use crate::access::check_name;
 use crate::{Error, Local, Result};
 use cairn_cipher::MasterKey;
 use cairn_env_real::{clock, random_bytes};
+use cairn_export::keys::plain_secret;
 use cairn_export::keys::{KEYS, KeyReference, S3_KEY, root_key};
 pub use cairn_export::keys::{SecretSource, WrappedKey, new_encryption};
 use cairn_macros::boxed;
@@ -116,7 +117,7 @@ fn generate(name: &str, secret: &[u8]) -> (WrappedKey, MasterKey) {
     let id = KeyId(random_bytes());
     let master = MasterKey::new(random_bytes());
     let name = name.to_owned();
-    let wrapped = hex::encode(&master.wrapped(secret, &id.0, random_bytes()));
+    let wrapped = hex::encode(&master.wrapped(&plain_secret(secret), &id.0, random_bytes()));
     (WrappedKey { id: id.to_string(), name, wrapped, created_ns: clock::wall_ns(), rotated_ns: None }, master)
 }
 
@@ -126,7 +127,7 @@ async fn insert_generated(local: &Local, key: &WrappedKey, master: &MasterKey) -
 }
 
 fn rewrap(old: WrappedKey, master: &MasterKey, secret: &[u8]) -> Result<WrappedKey> {
-    let wrapped = hex::encode(&master.wrapped(secret, &old.parts()?.0.0, random_bytes()));
+    let wrapped = hex::encode(&master.wrapped(&plain_secret(secret), &old.parts()?.0.0, random_bytes()));
     // The time tells which of two wrappings is the later one.
     let rotated_ns = clock::wall_ns().max(old.rotated_ns.unwrap_or(0).saturating_add(1));
     Ok(WrappedKey { wrapped, rotated_ns: Some(rotated_ns), ..old })

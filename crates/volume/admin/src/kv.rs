@@ -3,8 +3,8 @@
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
-use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::ask;
+use cairn_wire::mds::{MdsError, MdsRequest};
 
 /// The value of a key, and its revision.
 #[boxed]
@@ -16,7 +16,12 @@ pub async fn get(client: &LocalClient, key: &str) -> Result<(Vec<u8>, u64)> {
 /// Sets a key if it is at the `expected` revision, where 0 means that it does not exist. Returns the new revision.
 #[boxed]
 pub async fn put(client: &LocalClient, key: &str, value: Vec<u8>, expected: Option<u64>) -> Result<u64> {
-    Ok(client.ask(ask::KvPut { key: key.into(), value, expected }).await?)
+    match client.ask(ask::KvPut { key: key.into(), value, expected }).await {
+        Err(MdsError::Refused(why)) if expected == Some(0) && get(client, key).await.is_ok() => {
+            Err(crate::Error::Exists(format!("key `{key}` exists already: {why}")))
+        }
+        outcome => Ok(outcome?),
+    }
 }
 
 /// Deletes a key if it is at the `expected` revision.

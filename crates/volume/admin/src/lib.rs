@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod config;
 pub mod damage;
 pub mod dependents;
+pub mod destruction;
 pub mod directories;
 pub mod directory_snapshots;
 pub mod duties;
@@ -58,6 +59,6 @@ pub mod usage;
 pub mod volumes;
 
 pub use cairn_records::{locks, sectors};
-pub use cairn_service::Local;
 pub use cairn_service::operation::{Error, Result, Split};
 use cairn_service::table;
+pub use cairn_service::{Code, Local};

@@ -250,6 +250,15 @@ impl Layout {
         ))
     }
 
+    /// As [`Layout::shortfall`], or that no disk is in the tier that was just chosen.
+    pub fn warning(&self, placement: Placement) -> Option<String> {
+        let tier = placement.tier;
+        let is_empty = tier > 0 && self.usable(placement).all(|cs| cs.tier != tier);
+        let advice = format!("Add disks with `cairn disk create --tier {tier}`");
+        let empty = || format!("no chunk server is in tier {tier}: the data will be on another tier. {advice}");
+        self.shortfall(placement).or_else(|| is_empty.then(empty))
+    }
+
     fn hybrid_shortfall(&self, placement: Placement) -> Option<String> {
         let (fast_tier, fast_count) = placement.fast?;
         let domain = if self.strict_domain { placement.domain } else { FailureDomain::Disk };
@@ -304,7 +313,7 @@ impl Layout {
 /// A warning if the placement of `inode` cannot be met. It follows a change that is already made, so it never fails.
 #[boxed]
 pub async fn unmet(client: &LocalClient, inode: InodeId) -> Option<String> {
-    let check = async { Result::Ok(Layout::fetch(client).await?.shortfall(Placement::of_inode(client, inode).await?)) };
+    let check = async { Result::Ok(Layout::fetch(client).await?.warning(Placement::of_inode(client, inode).await?)) };
     check.await.unwrap_or_else(|error: crate::Error| {
         Some(format!("could not check whether the replicas can be placed: {error}"))
     })

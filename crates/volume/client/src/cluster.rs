@@ -15,6 +15,7 @@
 
 use cairn_stdx::ColdSort;
 use cairn_types::HostId;
+use cairn_types::text;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -88,11 +89,6 @@ pub fn config_dir() -> PathBuf {
         .map_or_else(|| "/etc/cairn".into(), PathBuf::from)
 }
 
-/// Reads a file that users may edit, with or without a byte order mark.
-fn read_text(path: &Path) -> io::Result<String> {
-    cairn_types::text::decode(&std::fs::read(path)?)
-}
-
 /// The names of the clusters for which `root` holds a key or a list of metadata servers, sorted.
 pub fn known_clusters(root: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(root.join("clusters")).into_iter().flatten().flatten();
@@ -153,7 +149,7 @@ impl ClusterFiles {
     }
 
     fn read(&self, path: &Path) -> Result<String, ClusterFileError> {
-        read_text(path).map_err(|source| match source.kind() {
+        text::read_file(path).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => ClusterFileError::Unknown { name: self.name.clone(), path: path.to_owned() },
             _ => io_error("read", path)(source),
         })
@@ -218,7 +214,7 @@ impl ClusterFiles {
 
     /// The addresses that [`ClusterFiles::keep_servers`] saved; empty if the file is missing or damaged.
     fn kept_servers(&self) -> Vec<SocketAddr> {
-        let text = read_text(&self.kept_path()).unwrap_or_default();
+        let text = text::read_file(&self.kept_path()).unwrap_or_default();
         text.lines().filter_map(|line| line.trim().parse().ok()).take(BS_LIST_MAX).collect()
     }
 
@@ -264,7 +260,7 @@ impl ClusterFiles {
 
     /// The metadata servers that [`ClusterFiles::keep_lists_of_before`] saved. Entries that do not resolve are skipped.
     pub fn servers_of_before(&self) -> Vec<SocketAddr> {
-        servers_named(&read_text(&self.before_recovery_path()).unwrap_or_default())
+        servers_named(&text::read_file(&self.before_recovery_path()).unwrap_or_default())
     }
 
     /// Deletes the saved addresses, after the cluster was recreated elsewhere.
@@ -413,7 +409,7 @@ pub fn host_id() -> Result<HostId, ClusterFileError> {
 /// [`ClusterFileError`].
 pub fn host_id_under(root: &Path) -> Result<HostId, ClusterFileError> {
     let path = root.join("host_id");
-    match read_text(&path) {
+    match text::read_file(&path) {
         Ok(text) => {
             text.parse().map_err(|_| ClusterFileError::Content { path, what: "a host id (32 hexadecimal digits)" })
         }

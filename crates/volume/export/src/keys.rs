@@ -72,13 +72,19 @@ impl WrappedKey {
         parts.ok_or_else(|| refused(format!("the record of key {} is damaged", self.name)))
     }
 
+    /// Unwraps it with `secret`. Keys of 0.5.0 are wrapped with the bytes of a text as it was saved.
+    pub fn unwrap_with(&self, secret: &[u8]) -> Option<MasterKey> {
+        let (id, wrapped) = self.parts().ok()?;
+        [&plain_secret(secret), secret].into_iter().find_map(|secret| MasterKey::from_wrapped(&wrapped, secret, &id.0))
+    }
+
     /// Unwraps it with the secret that `source` delivers.
     ///
     /// # Errors
     /// When there is no secret, or a wrong one.
     pub async fn open_with(&self, source: &SecretSource) -> Result<MasterKey, Error> {
-        let (id, wrapped) = self.parts()?;
-        MasterKey::from_wrapped(&wrapped, &source.read().await?, &id.0).ok_or_else(|| {
+        self.parts()?;
+        self.unwrap_with(&source.read().await?).ok_or_else(|| {
             let name = &self.name;
             refused(format!(
                 "wrong secret for key {name}: {source} does not unwrap it; give the current one to `cairn key load \
@@ -130,6 +136,11 @@ async fn read_bounded(input: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
         return Err(io::Error::other(format!("it is longer than {SECRET_MAX} bytes")));
     }
     Ok(bytes)
+}
+
+/// The bytes that wrap a key: random ones as they are, and a text however its editor has saved it.
+pub fn plain_secret(secret: &[u8]) -> Vec<u8> {
+    cairn_types::text::decode(secret).map_or_else(|_| secret.to_vec(), |text| text.trim().into())
 }
 
 /// A secret without the line endings at its end. `origin` says in a message where it came from.

@@ -12,6 +12,7 @@
 
 pub mod clock;
 pub mod cluster_secret;
+mod code;
 pub mod duty;
 mod error;
 mod feed;
@@ -30,6 +31,7 @@ mod volume;
 
 pub use cairn_wire::mds::services::Change;
 pub use clock::AgreedClock;
+pub use code::Code;
 pub use duty::{Backoff, Duty};
 pub use error::Error;
 pub use feed::{Changes, Subscription};

@@ -40,6 +40,24 @@ pub enum Error {
     /// A failover or a failback of a whole virtual machine would leave some of its volumes behind.
     #[error("{}; replicate that too, or agree to leave it", .0.finding())]
     WouldSplit(Split),
+    /// The operation would destroy more than it names, and the caller has not confirmed that. Nothing was changed.
+    #[error("{0}")]
+    Unconfirmed(Loss),
+}
+
+/// What an operation would destroy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// The operation, as in `deleting bucket logs`.
+    pub action: String,
+    /// Names or counts, as in `12 objects (3 MiB)`.
+    pub items: Vec<String>,
+}
+
+impl std::fmt::Display for Loss {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} destroys {}", self.action, self.items.join(", "))
+    }
 }
 
 /// What a switch would leave behind.

@@ -292,10 +292,10 @@ fn a_changed_replication_keeps_the_settings_that_are_not_given() {
     create("--every 2h").must_succeed("a new interval");
     let schedule = json!({"every_seconds": 7200, "keep": 30, "bandwidth_limit": 10 << 20});
     assert_eq!(site.replication("demo", PEER)["schedule"], schedule);
-    assert!(create("--keep 7").stderr.contains("deletes up to 23 recovery point(s)"));
+    assert!(create("--keep 7 --yes").stderr.contains("deletes up to 23 recovery point(s)"));
     let post = |keep: Value| {
         let body = json!({"volume": "demo", "to": PEER, "every_seconds": 3600, "keep": keep});
-        site.api().post("/replications", body).expect(201)[0].clone()
+        site.api().post("/replications?confirm=true", body).expect(201)[0].clone()
     };
     assert_eq!(post(Value::Null)["schedule"]["keep"], 7);
     assert!(post(json!(2))["warnings"].to_string().contains("deletes up to 5 recovery point(s) of demo"));

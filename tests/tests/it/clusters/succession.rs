@@ -54,7 +54,11 @@ fn history_settings_and_names_survive_routine_changes_and_failovers() {
     let count = b.snapshots("db").len();
     assert_eq!(a.json(&format!("replication create db --to {B} --every 1h"))[0]["schedule"]["keep"], count);
     // The retention ends the history on both sides.
-    a.done(&format!("replication create db --to {B} --keep 1"));
+    let fewer = format!("replication create db --to {B} --keep 1");
+    a.run(&fewer).must_fail("it deletes points", 1, "recovery point(s) of db; confirm with --yes");
+    let body = serde_json::json!({"volume": "db", "to": B, "keep": 1});
+    a.api().post("/replications", body).expect_problem(409, "unconfirmed");
+    a.done(&format!("{fewer} --yes"));
     a.done("replication sync db");
     assert_eq!((a.snapshots("db").len(), b.snapshots("db").len()), (1, 1));
 

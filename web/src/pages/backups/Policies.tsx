@@ -1,8 +1,7 @@
 // Backup policies: schedules and retention.
 
 import { useQuery } from "@tanstack/react-query";
-import { useState } from "react";
-import { type Schemas, api, call, everything, live } from "../../api/client";
+import { type Schemas, api, call, everything, live, withNulls } from "../../api/client";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { parseCount, plural } from "../../lib/format";
@@ -98,31 +97,19 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     "full-every": full.value || (policy?.full_every ? "0" : ""),
     "verify-every": verify.value || (policy?.verify_every_seconds ? "0" : ""),
   };
-  // The settings of which the user has been told that they delete backups.
-  const [warned, setWarned] = useState<{ settings: string; text: string }>();
-  const warning = warned?.settings === JSON.stringify(body) ? warned.text : undefined;
   return (
     <ActionDialog
       title={policy ? `Edit backup policy ${policy.name}` : "Create a backup policy"}
       submit={policy ? "Save" : "Create"}
       blocked={form.problem || fullError || verifyError}
-      loses={warning}
       command={cairn(policy ? "backup policy set" : "backup policy create", [body.name || "NAME"], options)}
       seen={policy && seenPolicy(policy)}
       edits={policy && body}
-      run={async (headers) => {
-        const path = { name: body.name };
-        if (policy && !warning) {
-          const params = { path, query: { dry_run: true } };
-          const text = describeImpact((await call(api.PUT("/backup-policies/{name}", { params, body }))).impact);
-          if (text) {
-            setWarned({ settings: JSON.stringify(body), text });
-            throw new Error("Nothing was changed yet. Save again to agree.");
-          }
-        }
+      run={async (headers, query) => {
+        const params = { path: { name: body.name }, query };
         const { impact } = await (policy
-          ? call(api.PUT("/backup-policies/{name}", { params: { path }, body, headers }))
-          : call(api.POST("/backup-policies", { body })));
+          ? call(api.PUT("/backup-policies/{name}", { params, body, headers, bodySerializer: withNulls }))
+          : call(api.POST("/backup-policies", { params: { query }, body })));
         return `Saved backup policy ${body.name}. ${describeImpact(impact) ?? ""}`.trim();
       }}
     >

@@ -1,7 +1,7 @@
 // The buckets and directories that hold backups.
 
 import { type UseQueryResult, useQuery } from "@tanstack/react-query";
-import { type Schemas, api, call, everything, live } from "../../api/client";
+import { type Schemas, api, call, everything, live, withNulls } from "../../api/client";
 import { useKeys } from "../../api/queries";
 import type { Seen } from "../../api/seen";
 import { cairn } from "../../lib/command";
@@ -119,8 +119,9 @@ export function EditTarget({ target }: { target?: Target }) {
       seen={target && seenTarget(target)}
       edits={target && body}
       run={async (headers) => {
+        const params = { path: { name: body.name } };
         await (target
-          ? call(api.PUT("/backup-targets/{name}", { params: { path: { name: target.name } }, body, headers }))
+          ? call(api.PUT("/backup-targets/{name}", { params, body, headers, bodySerializer: withNulls }))
           : call(api.POST("/backup-targets", { body })));
         return check(name.value, `Saved target ${name.value}.`);
       }}

@@ -22,14 +22,13 @@ function EditExport({ existing }: { existing?: Export }) {
   const readOnly = useField(existing?.read_only ?? false);
   const squash = useField(existing?.root_squash ?? true);
   const privileged = useField(existing?.privileged_ports ?? true);
-  const body = {
-    path: path.value,
+  const settings = {
     networks: parseList(networks.value),
     read_only: readOnly.value,
     root_squash: squash.value,
     privileged_ports: privileged.value,
-    replace: existing !== undefined,
   };
+  const body = { path: path.value, ...settings };
   const isNarrower = existing && without(existing.networks, body.networks).length > 0;
   return (
     <ActionDialog
@@ -42,12 +41,14 @@ function EditExport({ existing }: { existing?: Export }) {
         "read-only": body.read_only,
         "no-root-squash": !body.root_squash,
         "any-port": !body.privileged_ports,
-        replace: body.replace,
+        replace: existing !== undefined,
       })}
       seen={existing && seenExport(existing)}
       edits={existing && body}
       run={async (headers) => {
-        await call(api.POST("/nfs/exports", { body, headers }));
+        await (existing
+          ? call(api.PATCH("/nfs/exports/{id}", { params: { path: { id: existing.id } }, body: settings, headers }))
+          : call(api.POST("/nfs/exports", { body })));
         return existing ? `Changed the export of ${body.path}.` : `Exported ${body.path}.`;
       }}
     >

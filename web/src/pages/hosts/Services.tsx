@@ -88,12 +88,14 @@ function Place() {
   const [tls, certificate, key, domain] = [useField(false), useField(""), useField(""), useField("")];
   const isS3 = service.value === "s3";
   const hasTls = service.value === "console" || (isS3 && tls.value);
-  const [tls_cert, tls_key] = [certificate, key].map(({ value }) => (hasTls && value.trim()) || null);
+  const [tls_cert, tls_key] = [certificate, key].map(({ value }) => (hasTls && value.trim()) || undefined);
+  const domains = isS3 ? parseList(domain.value) : [];
+  // A host that has the service keeps the options that are left empty.
   const secure = {
-    tls: isS3 && tls.value && !tls_cert,
+    tls: (isS3 && tls.value && !tls_cert) || undefined,
     tls_cert,
     tls_key,
-    domains: isS3 ? parseList(domain.value) : [],
+    domains: domains.length > 0 ? domains : undefined,
   };
   const hosts = ["all", ...new Set(useAgents().data?.map((agent) => agent.host))];
   const badPort = number !== "" && !(/^\d+$/.test(number) && +number >= 1 && +number <= 65535) && "Use 1 to 65535.";
@@ -115,7 +117,7 @@ function Place() {
       })}
       run={async () => {
         const params = { path: { service: service.value, host: name } };
-        const body = { listen: address || null, port: number ? +number : null, ...secure };
+        const body = { listen: address || undefined, port: number ? +number : undefined, ...secure };
         await call(api.PUT("/services/{service}/hosts/{host}", { params, body }));
         return `Placed ${NAMES[service.value]} on ${name === "all" ? "all hosts that have an agent" : name}.`;
       }}

@@ -1,7 +1,7 @@
 // Snapshot policies: schedules and retention.
 
 import { useQuery } from "@tanstack/react-query";
-import { type Schemas, api, call, everything, live } from "../../api/client";
+import { type Schemas, api, call, everything, live, withNulls } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { listText, parseList, plural } from "../../lib/format";
@@ -96,14 +96,14 @@ function EditPolicy({ policy }: { policy?: Policy }) {
       command={cairn(policy ? "policy set" : "policy create", [body.name || "NAME"], options)}
       seen={policy && seenPolicy(policy)}
       edits={policy && body}
-      run={async (headers) => {
+      run={async (headers, query) => {
+        const params = { path: { name: body.name }, query };
         const { expired } = policy
-          ? await call(api.PUT("/policies/{name}", { params: { path: { name: policy.name } }, body, headers }))
-          : await call(api.POST("/policies", { body }));
+          ? await call(api.PUT("/policies/{name}", { params, body, headers, bodySerializer: withNulls }))
+          : await call(api.POST("/policies", { params: { query }, body }));
         return `Saved policy ${body.name}.${expired ? ` It deletes ${plural(expired, "snapshot")}.` : ""}`;
       }}
     >
-      {policy && <p>Snapshots that it no longer keeps are deleted at once.</p>}
       {form.fields}
       <TextField
         label="Directories"

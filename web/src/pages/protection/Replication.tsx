@@ -119,7 +119,7 @@ function Create() {
         (limit.value && bandwidth === undefined && "Correct the limit.")
       }
       command={cairn("replication create", volume.value ? [volume.value] : [], options)}
-      run={async () => {
+      run={async (_, query) => {
         const subject = volume.value ? { volume: volume.value } : { tag: tag.value };
         const body = {
           ...subject,
@@ -128,7 +128,8 @@ function Create() {
           keep: Number(keep.value) || undefined,
           bandwidth_limit: bandwidth,
         };
-        const warnings = (await call(api.POST("/replications", { body }))).flatMap((it) => it.warnings ?? []);
+        const created = await call(api.POST("/replications", { params: { query }, body }));
+        const warnings = created.flatMap((it) => it.warnings ?? []);
         return withWarnings(`Started the replication to ${peer.value}.`, { warnings });
       }}
     >

@@ -163,12 +163,12 @@ function DeleteBucket({ bucket }: { bucket: Bucket }) {
     <ActionDialog
       title={`Delete bucket ${name}`}
       submit="Delete"
-      loses={`Its content is lost for good, including old versions and locked objects: ${content}.`}
+      loses={`Its content is lost for good, including old versions: ${content}.`}
       confirmWord={name}
       command={cairn("s3 bucket delete", [name])}
       seen={seenAt(route`/s3/buckets/${name}`, bucket, "id", "owner", "usage")}
       run={async (headers) => {
-        await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name } }, headers }));
+        await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name }, query: { confirm: true } }, headers }));
         return `Deleted bucket ${name}.`;
       }}
     />

@@ -9,7 +9,6 @@ import { Status } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { inBucket } from "./BucketPage";
 import { type Settings, parseTags, seenSettings, tagsText } from "./shared";
 
 type Rule = Schemas["S3LifecycleRule"];
@@ -55,8 +54,8 @@ function changing({ name, settings }: Props, change: (rules: Rule[]) => Rule[], 
   const json = JSON.stringify(rules, (_, value: unknown) => (value === null || value === false ? undefined : value));
   return {
     command: `printf %s ${quote(json)} | ${cairn("s3 bucket set-lifecycle", [name])} -`,
-    run: async (headers: Precondition) => {
-      await call(api.PUT("/s3/buckets/{name}/lifecycle", { ...inBucket(name), body: { rules }, headers }));
+    run: async (headers: Precondition, query: { confirm?: true }) => {
+      await call(api.PUT("/s3/buckets/{name}/lifecycle", { params: { path: { name }, query }, body: { rules }, headers }));
       return result;
     },
   };

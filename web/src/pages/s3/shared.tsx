@@ -4,7 +4,7 @@ import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { managedCluster } from "../../api/manager";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { type Seen, route, seenAt } from "../../api/seen";
-import { bytes, count, exactSize, listText, parseCount, parseList, parseSize } from "../../lib/format";
+import { bytes, count, exactSize, listText, parseCount, parseList, parseQuota } from "../../lib/format";
 import { None } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 import { Tabs } from "../../ui/layout";
@@ -97,7 +97,7 @@ export const USAGE_COLUMNS: Column<{ usage: Schemas["S3Usage"]; quota: Quota }>[
 export function useQuota(before: Quota = {}) {
   const size = useField(before.bytes ? exactSize(before.bytes) : "");
   const objects = useField(before.objects ? String(before.objects) : "");
-  const maxBytes = size.value.trim() === "" ? 0 : parseSize(size.value);
+  const maxBytes = size.value.trim() === "" ? 0 : parseQuota(size.value);
   const maxObjects = objects.value.trim() === "" ? 0 : parseCount(objects.value);
   const sizeError = maxBytes === undefined && SIZE_FORM;
   const objectsError = maxObjects === undefined && "Enter a whole number.";

@@ -3,7 +3,7 @@
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { bytes, count, exactSize, listText, parseList, parseSize } from "../../lib/format";
+import { bytes, count, exactSize, listText, parseList, parseQuota } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
 import { TextField, useField } from "../../ui/fields";
@@ -70,7 +70,7 @@ function EditProject({ project }: { project?: Project }) {
   const templates = useField(listText(project?.templates));
   const name = field.value;
   const body = {
-    quota: parseSize(quota.value || "0"),
+    quota: parseQuota(quota.value || "0"),
     directory: directory.value === (project?.directory ?? "") ? undefined : directory.value,
     keys: parseList(keys.value),
     templates: parseList(templates.value),

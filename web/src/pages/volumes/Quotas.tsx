@@ -3,7 +3,7 @@
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { bytes, count, exactSize, parseCount, parseSize } from "../../lib/format";
+import { bytes, count, exactSize, parseCount, parseQuota } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Meter, None } from "../../ui/display";
 import { TextField, useField } from "../../ui/fields";
@@ -78,15 +78,14 @@ function EditQuota({ existing }: { existing?: Quota }) {
   const size = useField(existing?.quota_bytes ? exactSize(existing.quota_bytes) : "");
   const files = useField(existing?.quota_files?.toString() ?? "");
   const path = directory.value;
-  const body = {
-    quota_bytes: size.value.trim() === "" ? 0 : parseSize(size.value),
-    quota_files: files.value.trim() === "" ? 0 : parseCount(files.value),
-  };
-  const isRemoved = body.quota_bytes === 0 && body.quota_files === 0;
+  // A path that is typed may have a quota already, of which an empty field must remove nothing.
+  const limit = (text: string, parse: typeof parseCount) => (text.trim() === "" ? (existing ? 0 : null) : parse(text));
+  const body = { quota_bytes: limit(size.value, parseQuota), quota_files: limit(files.value, parseCount) };
+  const isRemoved = !body.quota_bytes && !body.quota_files;
   const pairs = [
-    `quota-bytes=${body.quota_bytes ? exactSize(body.quota_bytes) : "none"}`,
-    `quota-files=${body.quota_files ? body.quota_files : "none"}`,
-  ];
+    body.quota_bytes !== null && `quota-bytes=${body.quota_bytes ? exactSize(body.quota_bytes) : "none"}`,
+    body.quota_files !== null && `quota-files=${body.quota_files ? body.quota_files : "none"}`,
+  ].filter((pair) => pair !== false);
   return (
     <ActionDialog
       title={existing ? `Quota of ${path}` : "Set a quota"}

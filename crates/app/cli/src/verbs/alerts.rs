@@ -187,7 +187,7 @@ async fn shortfalls(client: &LocalClient, layout: &Layout, root: Placement) -> R
     let request = ask::VolumeList { after: String::new(), limit: VOLUMES_CHECKED_MAX };
     let volumes = client.ask(request).await?.items;
     let mut unmet = Vec::new();
-    for info in &volumes {
+    for info in volumes.iter().filter(|info| !cairn_admin::trash::holds(info.volume, &info.name)) {
         unmet.extend(layout.shortfall(layout.placement_of(client, info).await?).map(|why| (&info.name, why)));
     }
     let mut unmet = unmet.into_iter();

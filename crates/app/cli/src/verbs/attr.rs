@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::attributes::{self, AttributeChange};
 use cairn_admin::quotas;
 use cairn_client::LocalClient;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
@@ -30,10 +30,10 @@ pub enum FileCommand {
     #[command(add = Facts::READS)]
     Show(GetAttrArgs),
     /// Sets attributes of a file or directory, such as `replicas=3:2` or `failure-domain=host`.
-    #[command(add = Facts::changes("PATCH /files/attributes"))]
+    #[command(add = Facts::changes("PATCH /files/attributes", Destroys::Nothing))]
     Set(SetAttrArgs),
     /// Copies a file instantly, also while it is in use; the two share their data until they are written.
-    #[command(add = Facts::changes("POST /files/clones"))]
+    #[command(add = Facts::changes("POST /files/clones", Destroys::Nothing))]
     Clone(super::clone::CloneArgs),
 }
 
@@ -75,7 +75,7 @@ pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
         Some((key, value)) => Ok(super::placement::normalize(key.trim_start_matches('/'), value.to_owned())),
         None => Err(usage(format!("`{word}` is not key=value, as in replicas=3:2"))),
     };
-    cairn_command::lists::warn_of_repeats(words);
+    cairn_command::lists::refuse_repeats(words)?;
     words.iter().map(pair).collect()
 }
 

@@ -1,7 +1,7 @@
 //! `node auth`: checks the cluster password with the cluster, then keeps the key on this node.
 
 use crate::context::Context;
-use crate::password::Password;
+use crate::password;
 use anyhow::Result;
 use clap::Args;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     let name = context.name()?;
     let context = &context.with_bootstrap(&args.bootstrap)?;
     context.mds()?;
-    let key = Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "auth-node")?;
+    let key = password::verified_key(context, args.password_file.as_deref(), "auth-node")?;
     let files = context.files()?;
     // Nothing is kept before the cluster has agreed: a mistake leaves nothing behind.
     files.write_key(&key)?;

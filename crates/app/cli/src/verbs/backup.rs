@@ -5,7 +5,7 @@ use crate::exit::usage;
 use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_backup::metadata_file::{self, Saved};
-use cairn_command::facts::{Facts, file_is_stdout};
+use cairn_command::facts::{Destroys, Facts, file_is_stdout};
 use clap::{Args, Subcommand};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub enum MetadataCommand {
     #[command(add = Facts::READS.data_if(file_is_stdout))]
     Backup(BackupArgs),
     /// Recovers the metadata from the chunk servers after all metadata servers were lost.
-    #[command(add = Facts::changes_without_route("it runs while there is no cluster, and so no API"))]
+    #[command(add = Facts::changes_without_route("it runs while there is no cluster, and so no API", Destroys::Named))]
     Recover(Box<super::recover::RecoverArgs>),
 }
 

@@ -17,12 +17,12 @@ use crate::mounted_paths::DirectoryArg;
 use crate::report::Report;
 use crate::thing::Thing;
 use crate::units::format_time;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::Local;
 use cairn_backup::catalog::{self, Backup};
 use cairn_backup::requests::{self, Deletion, NewBackup, NewVerification};
 use cairn_backup::{protection, targets};
-use cairn_command::facts::{Facts, Life, Mark, Stdout, file_is_dash, file_is_stdout};
+use cairn_command::facts::{Destroys, Facts, Life, Mark, Stdout, file_is_dash, file_is_stdout};
 use cairn_command::lists;
 use cairn_service::Handle;
 use cairn_types::{Timestamp, format_size};
@@ -35,7 +35,7 @@ const BACKUP: Thing = Thing::new("backup", "backup").by(&["id"]);
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
     /// Backs up volumes, snapshots, directories or buckets. After the first time only changes are sent.
-    #[command(add = Facts::changes("POST /backup-targets/{name}/backups"))]
+    #[command(add = Facts::changes("POST /backup-targets/{name}/backups", Destroys::Nothing))]
     Create {
         /// Volumes and snapshots. Up to 64 volumes are cut at one instant.
         #[arg(value_name = "VOLUME[@SNAPSHOT]", add = Mark::Volume)]
@@ -91,10 +91,10 @@ pub enum BackupCommand {
     #[command(add = Facts::READS.stdout(Stdout::Stream))]
     Ls(contents::LsArgs),
     /// Creates volumes, directories and buckets from backups, or brings back single files and objects.
-    #[command(add = Facts::changes("POST /backup-targets/{name}/restore"))]
+    #[command(add = Facts::changes("POST /backup-targets/{name}/restore", Destroys::Named))]
     Restore(restore::RestoreArgs),
     /// Reads backups back, and names the objects that are missing or damaged.
-    #[command(add = Facts::changes("POST /backup-targets/{name}/verify"))]
+    #[command(add = Facts::changes("POST /backup-targets/{name}/verify", Destroys::Nothing))]
     Verify {
         /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
         #[arg(value_name = "BACKUP", required_unless_present = "all")]
@@ -108,7 +108,7 @@ pub enum BackupCommand {
         run: RunArgs,
     },
     /// Protects a backup from its policy and from deletion.
-    #[command(add = Facts::changes("PUT /backup-targets/{name}/backups/{id}/protection"))]
+    #[command(add = Facts::changes("PUT /backup-targets/{name}/backups/{id}/protection", Destroys::Nothing))]
     Protect {
         /// Id of the backup.
         id: String,
@@ -117,7 +117,7 @@ pub enum BackupCommand {
         target: TargetName,
     },
     /// Ends the protection of a backup. Its policy may then delete it.
-    #[command(add = Facts::changes("DELETE /backup-targets/{name}/backups/{id}/protection"))]
+    #[command(add = Facts::changes("DELETE /backup-targets/{name}/backups/{id}/protection", Destroys::Nothing))]
     Unprotect {
         /// Id of the backup.
         id: String,
@@ -126,7 +126,7 @@ pub enum BackupCommand {
         target: TargetName,
     },
     /// Deletes backups, and frees the space that no other backup needs.
-    #[command(add = Facts::changes("DELETE /backup-targets/{name}/backups/{id}"))]
+    #[command(add = Facts::changes("DELETE /backup-targets/{name}/backups/{id}", Destroys::Named))]
     Delete {
         /// Ids of backups.
         #[arg(value_name = "BACKUP", required = true)]
@@ -157,7 +157,7 @@ pub enum BackupCommand {
     #[command(subcommand)]
     Configuration(configuration::ConfigurationCommand),
     /// Rebuilds a lost site in this cluster: its keys, users and settings, all its data, and its exports and policies.
-    #[command(add = Facts::changes_without_route("it loads the secrets of keys on this host"))]
+    #[command(add = Facts::changes_without_route("it loads the secrets of keys on this host", Destroys::Named))]
     RecoverSite(site::RecoverArgs),
     /// Downloads a backup of the metadata for `metadata recover`. It needs no running cluster.
     #[command(add = Facts::READS)]
@@ -246,10 +246,7 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
             let plan = context.with_local(async |local| {
                 Ok(Deletion::plan(local, &target.resolve(local).await?, backups, *foreign).await?)
             })?;
-            if !yes && crate::confirm::ask(&format!("Delete {} for good?", plan.subjects().join(", ")))? == Some(false)
-            {
-                bail!("nothing was deleted");
-            }
+            crate::confirm::on_terminal(*yes, &format!("this deletes {} for good", plan.subjects().join(", ")))?;
             context.with_local(async |local| job::follow(local, plan.submit(local).await?, !no_wait).await)
         }
     }

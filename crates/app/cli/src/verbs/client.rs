@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::Result;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::ClientId;
 use clap::Subcommand;
 
@@ -29,7 +29,7 @@ pub enum ClientCommand {
         id: String,
     },
     /// Ends a client's session by force and fences the client.
-    #[command(add = Facts::changes("DELETE /clients/{id}"))]
+    #[command(add = Facts::changes("DELETE /clients/{id}", Destroys::Nothing))]
     Delete {
         /// Id of the client, as `stat` shows it.
         #[arg(value_parser = |text: &str| super::id::<u64>(text, "CL#", "client"))]

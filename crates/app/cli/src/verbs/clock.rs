@@ -5,9 +5,9 @@ use crate::confirm;
 use crate::context::Context;
 use crate::report::Report;
 use crate::table::print_table;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::clocks::{self, ClockReport, WrongClock, describe_offset};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::Timestamp;
 
 /// What is done about the clocks.
@@ -17,7 +17,7 @@ pub enum ClockCommand {
     #[command(add = Facts::READS)]
     Show,
     /// Confirms that time after a step of all clocks. Whatever is overdue by it is then deleted.
-    #[command(add = Facts::changes("POST /clock/confirm"))]
+    #[command(add = Facts::changes("POST /clock/confirm", Destroys::Named))]
     Confirm {
         /// Do not ask.
         #[arg(long, short = 'y')]
@@ -33,12 +33,7 @@ pub fn run(context: &Context, command: &ClockCommand) -> Result<Report> {
             return Ok(Report::done().notes(["the clocks have not stepped, so there is nothing to confirm".to_owned()]));
         }
         let time = utc(Timestamp::from_nanos(agreed_ns));
-        let question = format!("Is it {time}, so that all that is overdue by then may be deleted?");
-        match if *yes { Some(true) } else { confirm::ask(&question)? } {
-            Some(true) => {}
-            Some(false) => bail!("nothing was changed"),
-            None => bail!("the agreed time is {time}, and all that is overdue by then is deleted; confirm with --yes"),
-        }
+        confirm::require(*yes, &format!("the agreed time is {time}, and all that is overdue by then is deleted"))?;
     }
     context.with_local(async |local| Ok(clocks::confirm(local).await?))?;
     Ok(Report::done().notes(["the time is confirmed".to_owned()]))

@@ -10,25 +10,22 @@ use crate::context::Context;
 use crate::report::Report;
 use crate::thing::Thing;
 use crate::units::{format_time, rate, seconds};
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::peers::{self, NewInvitation, NewPeer, PeerChange, PeerInfo};
-use cairn_command::facts::{Facts, Mark, Stdout};
+use cairn_command::facts::{Destroys, Facts, Mark, Stdout};
 pub(crate) use cairn_command::operations::with_site;
 use cairn_types::Timestamp;
 use clap::Subcommand;
-use std::io::Read;
 
 const PEER: Thing = Thing::new("peer", "peer");
 const EXPORT: Thing = Thing::new("export", "export").shared();
-
-const TOKEN_SIZE_MAX: u64 = 64 << 10;
 
 /// Commands for peers.
 #[derive(Subcommand, Debug)]
 pub enum PeerCommand {
     /// Prints a token with which one other cluster can become a peer.
-    #[command(add = Facts::changes("POST /peer-invitations"))]
+    #[command(add = Facts::changes("POST /peer-invitations", Destroys::Nothing))]
     Invite {
         /// Makes the two clusters members of one multi-cluster. Each can then administer the other's volumes.
         #[arg(long)]
@@ -41,7 +38,7 @@ pub enum PeerCommand {
         expires: u64,
     },
     /// Accepts the invitation of another cluster.
-    #[command(add = Facts::changes("POST /peers"))]
+    #[command(add = Facts::changes("POST /peers", Destroys::Nothing))]
     Create {
         /// The token, or `-` to read it from standard input.
         #[arg(add = Mark::Secret)]
@@ -63,7 +60,7 @@ pub enum PeerCommand {
         name: String,
     },
     /// Limits what replications and the catch-ups of mirrors send to a peer. Running transfers follow at once.
-    #[command(add = Facts::changes("PATCH /peers/{name}"))]
+    #[command(add = Facts::changes("PATCH /peers/{name}", Destroys::Nothing))]
     Set {
         /// Name of the peer.
         name: String,
@@ -72,7 +69,7 @@ pub enum PeerCommand {
         bandwidth_limit: u64,
     },
     /// Revokes a peer, and ends what is exported or replicated to it. Replicas stay on both sides.
-    #[command(add = Facts::changes("DELETE /peers/{name}"))]
+    #[command(add = Facts::changes("DELETE /peers/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the peer.
         name: String,
@@ -83,7 +80,7 @@ pub enum PeerCommand {
 #[derive(Subcommand, Debug)]
 pub enum ExportCommand {
     /// Exports a volume or snapshot. The peer gets a volume of the same name, whose I/O is forwarded here.
-    #[command(add = Facts::changes("POST /peer-exports").for_operators())]
+    #[command(add = Facts::changes("POST /peer-exports", Destroys::Nothing).for_operators())]
     Create {
         /// A volume, or a snapshot as VOLUME@NAME.
         #[arg(add = Mark::Volume)]
@@ -106,7 +103,7 @@ pub enum ExportCommand {
         name: String,
     },
     /// Withdraws an export at once, also from clients that use it.
-    #[command(add = Facts::changes("DELETE /peer-exports").for_operators())]
+    #[command(add = Facts::changes("DELETE /peer-exports", Destroys::Nothing).for_operators())]
     Delete {
         /// The volume or snapshot.
         #[arg(add = Mark::Volume)]
@@ -121,7 +118,7 @@ pub enum ExportCommand {
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
     /// Runs a command in a member, such as `cairn cluster cmd stor2 volume list`.
-    #[command(add = Facts::changes("POST /peers/{name}/commands").stdout(Stdout::Forwarded))]
+    #[command(add = Facts::changes("POST /peers/{name}/commands", Destroys::Named).stdout(Stdout::Forwarded))]
     Cmd {
         /// Name of the member, or of this cluster.
         name: String,
@@ -188,8 +185,7 @@ pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
         PeerCommand::Create { token, member, name } => {
             let mut new = NewPeer { token: token.clone(), name: name.clone(), member: *member };
             if token == "-" {
-                new.token.clear();
-                std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
+                new.token = crate::input::text("-".as_ref())?;
             }
             let peer = with_site(context, async |site| peers::add(site, new).await)?;
             Ok(Report::row(peer, header, row))

@@ -5,9 +5,11 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
 use crate::thing::Thing;
+use crate::units;
 use anyhow::Result;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::InodeId;
+use cairn_wire::mds::parameters::{PARAMETERS, Unit};
 use clap::Subcommand;
 use std::collections::BTreeMap;
 
@@ -26,11 +28,14 @@ pub enum ConfigCommand {
         key: String,
     },
     /// Sets configuration parameters, such as `mds.wd.offline_tout=5m`.
-    #[command(add = Facts::changes("PATCH /config"))]
+    #[command(add = Facts::changes("PATCH /config", Destroys::More))]
     Set {
         /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
         #[arg(required = true)]
         pairs: Vec<String>,
+        /// Confirms the deletion of the audit events beyond a lower limit.
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -44,42 +49,42 @@ pub fn run(context: &Context, command: &ConfigCommand) -> Result<Report> {
             }))
         }
         ConfigCommand::Show { key } => PARAMETER.show_pair(read()?, key),
-        ConfigCommand::Set { pairs } => set(context, pairs).map(Report::from),
+        ConfigCommand::Set { pairs, yes } => set(context, pairs, *yes).map(Report::from),
     }
 }
 
-fn set(context: &Context, words: &[String]) -> Result<()> {
+fn set(context: &Context, words: &[String], yes: bool) -> Result<()> {
     let pairs: Vec<(String, String)> = words
         .iter()
         .map(|pair| {
             let (key, value) = pair.split_once('=').ok_or_else(|| usage(format!("`{pair}` is not key=value")))?;
-            Ok((key.trim().to_owned(), parameter_value(key.trim(), value.trim())))
+            let key = key.trim();
+            Ok((key.to_owned(), parameter_value(key, value.trim()).map_err(|why| usage(format!("{key}: {why}")))?))
         })
         .collect::<Result<_>>()?;
-    cairn_command::lists::warn_of_repeats(words);
+    cairn_command::lists::refuse_repeats(words)?;
     let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
-    context.block_on(async |client| {
-        cairn_admin::config::set(&client, pairs).await?;
-        if affects_placement {
-            placement::warn_if_unmet(&client, InodeId::ROOT).await;
-        }
-        Ok(())
+    crate::confirm::with_consent(yes, |consent| {
+        context.block_on(async |client| {
+            cairn_admin::config::change(&client, pairs.clone(), consent).await?;
+            if affects_placement {
+                placement::warn_if_unmet(&client, InodeId::ROOT).await;
+            }
+            Ok(())
+        })
     })
 }
 
-/// The plain number for a value with a unit. What cannot be read is passed on, and the metadata servers refuse it.
-fn parameter_value(key: &str, value: &str) -> String {
-    match key {
-        "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
-        cairn_admin::trash::TRASH_RETENTION => crate::units::period(value, cairn_admin::trash::RETENTION_SECONDS_MAX)
-            .map_or_else(|_| value.to_owned(), |seconds| seconds.to_string()),
-        "mds.audit.retention" => {
-            crate::units::period(value, u64::MAX).map_or_else(|_| value.to_owned(), |seconds| seconds.to_string())
-        }
-        cairn_admin::license::QUOTA => {
-            crate::units::quota(value).map_or_else(|_| value.to_owned(), |size| size.to_string())
-        }
-        "mds.alloc.fill_margin" | "mds.rebalance.gap" => value.trim_end_matches('%').trim_end().to_owned(),
-        _ => value.to_owned(),
-    }
+/// The plain number for a value in the unit of its parameter. The metadata servers check the rest.
+fn parameter_value(key: &str, value: &str) -> Result<String, units::UnitError> {
+    let parse = match PARAMETERS.iter().find(|known| known.key == key).map(|known| known.unit) {
+        Some(Unit::Seconds) if key.ends_with("retention") => units::retention,
+        Some(Unit::Seconds) => units::seconds,
+        Some(Unit::Bytes) if key == cairn_admin::license::QUOTA => units::quota,
+        Some(Unit::Bytes) => units::size,
+        Some(Unit::Count) => units::count,
+        Some(Unit::Percent) => return Ok(value.trim_end_matches('%').trim_end().to_owned()),
+        _ => return Ok(value.to_owned()),
+    };
+    parse(value).map(|number| number.to_string())
 }

@@ -9,7 +9,7 @@ use crate::verbs::{cluster, removal};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_cs::journal::JournalFileError;
 use cairn_cs::{CsRunConfig, CsRunError, RepositoryError};
 use cairn_hosts::procedures::stores::{self, Role, StoreSpec, begin_drain, server};
@@ -213,19 +213,19 @@ pub enum CsVerb {
         id: String,
     },
     /// Creates a chunk server in a directory.
-    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    #[command(add = Facts::changes("POST /hosts/{host}/disks", Destroys::Named))]
     Create(MakeCsArgs),
     /// Drains a chunk server and removes it.
-    #[command(add = Facts::changes("POST /servers/{id}/drain"))]
+    #[command(add = Facts::changes("POST /servers/{id}/drain", Destroys::Named))]
     Delete(RmCsArgs),
     /// Replaces the disk of a chunk server. The server keeps its id and its location.
-    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    #[command(add = Facts::changes("POST /hosts/{host}/disks", Destroys::Named))]
     Replace(ReplaceCsArgs),
     /// Adds, moves, resizes or removes the journal of a chunk server on this host, also while it runs.
-    #[command(add = Facts::changes("PUT /servers/{id}/journal"))]
+    #[command(add = Facts::changes("PUT /servers/{id}/journal", Destroys::Nothing))]
     SetJournal(super::journal::ConfigureCsArgs),
     /// Keeps what is left of a stopped chunk server whose journal or log is damaged or gone, or that was rejected.
-    #[command(add = Facts::changes_without_route("it changes the store of a stopped chunk server"))]
+    #[command(add = Facts::changes_without_route("it changes the store of a stopped chunk server", Destroys::Named))]
     Salvage(super::damage::SalvageArgs),
     /// Runs a chunk server in the foreground.
     #[command(add = Facts::DAEMON)]
@@ -237,7 +237,7 @@ pub enum CsVerb {
     /// Sets the rack, row, room and site of a chunk server. It takes effect at the next start.
     ///
     /// Levels that are not given keep their name; an empty name clears the level.
-    #[command(add = Facts::changes("PATCH /servers/{id}/location"))]
+    #[command(add = Facts::changes("PATCH /servers/{id}/location", Destroys::Nothing))]
     SetLocation {
         /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
@@ -248,12 +248,12 @@ pub enum CsVerb {
     },
     /// Sets the memory, the scrub period and the compaction budget of a chunk server, and shows them. It takes effect
     /// within seconds.
-    #[command(add = Facts::changes("PATCH /servers/{id}/settings"))]
+    #[command(add = Facts::changes("PATCH /servers/{id}/settings", Destroys::Nothing))]
     Set(super::cs_settings::SetArgs),
     /// Enlarges the store file of a chunk server after its file system has grown. The server keeps running.
     ///
     /// A store on a block device needs no command: it grows with the device.
-    #[command(add = Facts::changes("POST /servers/{id}/grow"))]
+    #[command(add = Facts::changes("POST /servers/{id}/grow", Destroys::Nothing))]
     Grow(super::cs_settings::GrowArgs),
     /// Writes the replicas of stopped chunk servers on this host to a file, for `metadata recover` on another host.
     #[command(add = Facts::READS)]

@@ -4,7 +4,7 @@ use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_client::{LocalClient, PATIENCE_MAX};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_csi::{DRIVER_NAME, Identity, controller, devices, node};
 use cairn_service::{Handle, Local};
 use cairn_wire::mds::catalog::VolumeChange;
@@ -86,7 +86,7 @@ pub enum CsiCommand {
         ready: bool,
     },
     /// Takes a volume from its nodes and fences them, when Kubernetes is gone and cannot do that.
-    #[command(add = Facts::changes("DELETE /csi/publications/{handle}"))]
+    #[command(add = Facts::changes("DELETE /csi/publications/{handle}", Destroys::Nothing))]
     Unpublish {
         /// The volume handle of its PersistentVolume, usually its global id.
         handle: String,

@@ -9,7 +9,7 @@ use crate::thing::Thing;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
 use cairn_admin::servers::Removal;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_cs::{Repository, RepositoryError};
 use cairn_objects::Node;
 use cairn_wire::mds::SessionKind;
@@ -33,10 +33,10 @@ pub enum DamageCommand {
         name: String,
     },
     /// Takes lost blocks from an older replica. They may have been written since, and then read as their old content.
-    #[command(add = Facts::changes("POST /damage/{id}/accept-older"))]
+    #[command(add = Facts::changes("POST /damage/{id}/accept-older", Destroys::Named))]
     AcceptOlder(Repair),
     /// Makes a volume or file readable whose header is lost. What was discarded there may show its older data again.
-    #[command(add = Facts::changes("POST /damage/{id}/reset-header"))]
+    #[command(add = Facts::changes("POST /damage/{id}/reset-header", Destroys::Named))]
     ResetHeader(Repair),
 }
 
@@ -84,17 +84,9 @@ pub fn run(context: &Context, command: &DamageCommand) -> Result<Report> {
     }
 }
 
-fn agree(yes: bool, risk: &str) -> Result<()> {
-    match if yes { Some(true) } else { confirm::ask(&format!("Go on, although {risk}?"))? } {
-        Some(true) => Ok(()),
-        Some(false) => bail!("nothing was changed"),
-        None => bail!("{risk}; confirm with --yes"),
-    }
-}
-
 fn apply(context: &Context, repair: &Repair, remedy: Remedy, at_risk: &str) -> Result<Vec<Loss>> {
     let losses = context.block_on(async |client| Ok(remedy.plan(&client, &repair.name).await?))?;
-    agree(repair.yes, &format!("{at_risk} of {} may then read as older data", escape(&repair.name)))?;
+    confirm::require(repair.yes, &format!("{at_risk} of {} may then read as older data", escape(&repair.name)))?;
     context.with_local(async |local| Ok(remedy.apply(local, &losses).await?))?;
     Ok(losses)
 }
@@ -172,7 +164,7 @@ pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<Report> {
             escape(&first.name)
         );
     }
-    agree(args.yes, &format!("{cs} goes on without a journal, and without the writes that it cannot read"))?;
+    confirm::require(args.yes, &format!("{cs} goes on without a journal, and without the writes that it cannot read"))?;
     let (outdated, alone) = context.with_local(async |local| Ok(damage::distrust(&local.client, cs).await?))?;
     alone
         .iter()

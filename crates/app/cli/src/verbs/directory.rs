@@ -8,12 +8,11 @@ use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::{confirm, units};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::Local;
 use cairn_admin::directories::{self, Directory, NewDirectory};
-use cairn_admin::directory_snapshots::check_none_within;
 use cairn_admin::quotas::{self, Quota, QuotaChange};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::{InodeId, format_size};
 use clap::Subcommand;
 
@@ -21,7 +20,7 @@ use clap::Subcommand;
 #[derive(Subcommand, Clone, Debug)]
 pub enum DirectoryVerb {
     /// Creates a directory.
-    #[command(add = Facts::changes("POST /directories"))]
+    #[command(add = Facts::changes("POST /directories", Destroys::Nothing))]
     Create {
         /// Path inside the cluster, or on a mount.
         #[arg(add = DirectoryArg::Always)]
@@ -39,10 +38,10 @@ pub enum DirectoryVerb {
         #[arg(long)]
         gid: Option<u32>,
         /// Most bytes that the files below it may have allocated, such as 10G.
-        #[arg(long, value_name = "SIZE", value_parser = bytes_limit, allow_hyphen_values = true)]
+        #[arg(long, value_name = "SIZE", value_parser = units::quota, allow_hyphen_values = true)]
         quota_bytes: Option<u64>,
         /// Most files and directories below it, such as 50000 or 50k.
-        #[arg(long, value_name = "N", value_parser = files_limit, allow_hyphen_values = true)]
+        #[arg(long, value_name = "N", value_parser = units::count, allow_hyphen_values = true)]
         quota_files: Option<u64>,
     },
     /// Shows a directory with its quota.
@@ -56,7 +55,7 @@ pub enum DirectoryVerb {
     #[command(add = Facts::READS)]
     List,
     /// Sets the quota or other attributes of a directory.
-    #[command(add = Facts::changes("PATCH /files/attributes"))]
+    #[command(add = Facts::changes("PATCH /files/attributes", Destroys::Nothing))]
     Set {
         /// Also changes all files and directories below the path.
         #[arg(short = 'R')]
@@ -69,7 +68,7 @@ pub enum DirectoryVerb {
         pairs: Vec<String>,
     },
     /// Deletes a directory.
-    #[command(add = Facts::changes("DELETE /directories"))]
+    #[command(add = Facts::changes("DELETE /directories", Destroys::Named))]
     Delete {
         /// Path inside the cluster, or on a mount.
         #[arg(add = DirectoryArg::Always)]
@@ -124,15 +123,11 @@ fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<R
     if recursive && !yes {
         let Directory { path, quota, .. } = context.with_local(async |local| {
             let directory = directories::get(local, path).await?;
-            check_none_within(local, path).await?;
+            directories::check_removable(local, path).await?;
             Ok(directory)
         })?;
         let usage = quota.map(|it| format!(" ({} files, {})", it.used_files, format_size(it.used_bytes)));
-        match confirm::ask(&format!("Delete {path} and everything below it{}?", usage.unwrap_or_default()))? {
-            Some(true) => {}
-            Some(false) => bail!("nothing was deleted"),
-            None => bail!("deleting {} destroys the files below it; confirm with --yes", escape(&path)),
-        }
+        confirm::require(yes, &format!("deleting {path} destroys the files below it{}", usage.unwrap_or_default()))?;
     }
     let outcome = context.with_local(async |local| {
         if recursive {
@@ -148,27 +143,6 @@ fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<R
     }))
 }
 
-fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    match text.trim().to_lowercase().as_str() {
-        "none" | "unlimited" | "off" => Ok(0),
-        text if text.starts_with(['-', '\u{2212}']) => Err("a limit cannot be negative; `none` removes it".to_owned()),
-        _ => parse(text.trim()),
-    }
-}
-
-fn bytes_limit(text: &str) -> Result<u64, String> {
-    limit(text, |text| units::size(text).map_err(|error| error.to_string()))
-}
-
-fn files_limit(text: &str) -> Result<u64, String> {
-    limit(text, |text| {
-        let scaled = |ends: [char; 2], factor| Some((text.strip_suffix(ends)?.trim_end(), factor));
-        let (digits, factor) = scaled(['k', 'K'], 1000).or(scaled(['m', 'M'], 1_000_000)).unwrap_or((text, 1));
-        let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
-        count.ok_or_else(|| format!("`{}` is not a number of files; write 50000, 50k or 2M", escape(text)))
-    })
-}
-
 /// Takes the limits out of the words of `file set`. Returns them, if there are any, and the other words.
 pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec<String>)> {
     let mut change = QuotaChange::default();
@@ -177,10 +151,10 @@ pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec
     for word in words {
         let (key, value) = word.split_once('=').unwrap_or_default();
         let key = key.trim_start_matches('/').trim().to_lowercase().replace('_', "-");
-        let invalid = |why| usage(format!("{key}: {why}"));
+        let invalid = |why: units::UnitError| usage(format!("{key}: {why}"));
         match key.as_str() {
-            "quota-bytes" => change.quota_bytes = Some(bytes_limit(value).map_err(invalid)?),
-            "quota-files" => change.quota_files = Some(files_limit(value).map_err(invalid)?),
+            "quota-bytes" => change.quota_bytes = Some(units::quota(value).map_err(invalid)?),
+            "quota-files" => change.quota_files = Some(units::count(value).map_err(invalid)?),
             _ if key.contains("quota") || matches!(key.as_str(), "max-bytes" | "max-files") => {
                 return Err(usage(format!("there is no attribute `{}`; use quota-bytes or quota-files", escape(&key))));
             }
@@ -191,7 +165,7 @@ pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec
         }
         own.push(word);
     }
-    cairn_command::lists::warn_of_repeats(own);
+    cairn_command::lists::refuse_repeats(own)?;
     Ok(((change != QuotaChange::default()).then_some(change), others))
 }
 

@@ -1,12 +1,11 @@
 //! `cairn drive`: physical drives.
 
 use crate::context::Context;
-use crate::exit::usage;
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::host_name;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_hardware::flush_check::{self, PORT_DEFAULT, Writer};
 use cairn_hardware::prepare::Candidate;
 use cairn_hardware::{health, smart};
@@ -26,7 +25,9 @@ const MOUNT_OPTIONS: &str = "defaults,nofail,lazytime,noatime";
 #[derive(Subcommand, Debug)]
 pub enum DriveCommand {
     /// Erases an unused drive, and creates one partition with ext4 on it.
-    #[command(add = Facts::changes_without_route("it formats a local drive, which is then mounted by hand"))]
+    #[command(
+        add = Facts::changes_without_route("it formats a local drive, which is then mounted by hand", Destroys::Named)
+    )]
     Prepare(PrepareArgs),
     /// Tests whether a drive keeps flushed data through a power cut.
     #[command(add = Facts::DAEMON)]
@@ -118,13 +119,7 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
     }
     eprintln!("{device} has {} and is not in use. It holds:", cairn_types::format_size(candidate.size()));
     candidate.contents.iter().for_each(|line| eprintln!("  {line}"));
-    if !args.yes {
-        match crate::confirm::ask(&format!("ALL data on {device} will be destroyed. Continue?"))? {
-            Some(true) => {}
-            Some(false) => bail!("nothing was changed"),
-            None => return Err(usage(format!("this destroys all data on {device}; confirm with -y"))),
-        }
-    }
+    crate::confirm::require(args.yes, &format!("this destroys all data on {device}"))?;
     let prepared = candidate.prepare(args.ssd, |step| eprintln!("{step}"))?;
     let cluster = context.name().unwrap_or("cairn");
     let kind = if args.ssd { "ssd" } else { "cs" };

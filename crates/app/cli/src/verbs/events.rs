@@ -9,7 +9,7 @@ use anyhow::Result;
 use cairn_admin::events::{self, severity_word};
 use cairn_admin::syslog::{self, AuditSyslog};
 use cairn_client::LocalClient;
-use cairn_command::facts::{Api, Facts, Mark, Stdout};
+use cairn_command::facts::{Api, Destroys, Facts, Mark, Stdout};
 use cairn_types::Timestamp;
 use cairn_wire::mds::{ClusterEvent, MdsError, SessionKind, ask};
 use clap::{Args, Subcommand};
@@ -37,7 +37,7 @@ pub enum EventCommand {
     #[command(add = Facts::READS)]
     Syslog {
         /// `tcp://HOST:PORT`, `udp://HOST:PORT`, `local` for the host of the agent that sends, or `off`.
-        #[arg(long, value_name = "DESTINATION", add = Mark::Changes(Api::Route("PATCH /syslog")))]
+        #[arg(long, value_name = "DESTINATION", add = Mark::Changes(Api::Route("PATCH /syslog"), Destroys::Nothing))]
         to: Option<String>,
     },
 }

@@ -12,7 +12,7 @@ use crate::exit::usage;
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::{Result, bail};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_ha::host::Host;
 use cairn_ha::operations::{self, Move};
 use cairn_ha::status::{GroupStatus, Status};
@@ -39,10 +39,10 @@ pub struct Subject {
 #[derive(Subcommand, Debug)]
 pub enum Ha {
     /// Lets this host's agent run resources. Run it again to change the options.
-    #[command(add = Facts::changes("PUT /hosts/{host}/ha-node"))]
+    #[command(add = Facts::changes("PUT /hosts/{host}/ha-node", Destroys::Nothing))]
     Join(join::JoinArgs),
     /// Takes this host, or one that is gone, out of high availability.
-    #[command(add = Facts::changes("DELETE /ha/nodes/{name}"))]
+    #[command(add = Facts::changes("DELETE /ha/nodes/{name}", Destroys::Nothing))]
     Leave {
         /// Name of another node.
         #[arg(long)]
@@ -64,13 +64,13 @@ pub enum Ha {
     #[command(subcommand)]
     Config(HaConfigCommand),
     /// Adds a resource and starts it.
-    #[command(add = Facts::changes("POST /ha/resources"))]
+    #[command(add = Facts::changes("POST /ha/resources", Destroys::Nothing))]
     Create(Box<add::AddArgs>),
     /// Stops a resource or a whole group, and removes it.
-    #[command(add = Facts::changes("DELETE /ha/resources/{name}"))]
+    #[command(add = Facts::changes("DELETE /ha/resources/{name}", Destroys::Nothing))]
     Delete(Subject),
     /// Moves a group to another node. A domain migrates while it runs.
-    #[command(add = Facts::changes("POST /ha/resources/{name}/move"))]
+    #[command(add = Facts::changes("POST /ha/resources/{name}/move", Destroys::Nothing))]
     Move {
         /// The group.
         #[command(flatten)]
@@ -82,13 +82,13 @@ pub enum Ha {
         restart: bool,
     },
     /// Starts a group, also one that has failed too often.
-    #[command(add = Facts::changes("POST /ha/resources/{name}/start"))]
+    #[command(add = Facts::changes("POST /ha/resources/{name}/start", Destroys::Nothing))]
     Start(Subject),
     /// Stops a group and leaves it stopped.
-    #[command(add = Facts::changes("POST /ha/resources/{name}/stop"))]
+    #[command(add = Facts::changes("POST /ha/resources/{name}/stop", Destroys::Nothing))]
     Stop(Subject),
     /// Lets a peer copy its resources here, to run on these hosts after a failover. Lists the accepted peers.
-    #[command(add = Facts::changes("PUT /ha/peers/{name}"))]
+    #[command(add = Facts::changes("PUT /ha/peers/{name}", Destroys::Nothing))]
     Accept(accept::AcceptArgs),
     /// Runs the resources for an agent, which starts this process itself.
     #[command(hide = true, add = Facts::DAEMON.data_if(|_| true))]
@@ -108,7 +108,7 @@ pub enum HaConfigCommand {
         key: String,
     },
     /// Changes settings, such as LOCK_TIMEOUT=30.
-    #[command(add = Facts::changes("PATCH /ha/config"))]
+    #[command(add = Facts::changes("PATCH /ha/config", Destroys::Nothing))]
     Set {
         /// One or more KEY=value pairs.
         #[arg(required = true)]
@@ -144,7 +144,7 @@ pub fn run(context: &Context, command: &Ha) -> Result<Report> {
                 Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
                 None => Err(usage(format!("{pair:?} is not KEY=value"))),
             };
-            cairn_command::lists::warn_of_repeats(pairs);
+            cairn_command::lists::refuse_repeats(pairs)?;
             let pairs = pairs.iter().map(split).collect::<Result<_>>()?;
             with_store(context, async |store| Ok(operations::set_config(store, &pairs).await?.into()))
         }

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::hardening::{self, Hardening, UnsafeSetting};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_service::Store;
 use clap::Subcommand;
 
@@ -14,10 +14,10 @@ pub enum HardeningCommand {
     /// Switches on TLS and the trash, wraps the secrets, disables the password, and refuses new unsafe exports.
     ///
     /// Hosts then join by invitation. Programs that have the password but no host key are disconnected.
-    #[command(add = Facts::changes("PUT /security/hardening"))]
+    #[command(add = Facts::changes("PUT /security/hardening", Destroys::Nothing))]
     Harden,
     /// Allows an unsafe setting, without a warning or an alert.
-    #[command(add = Facts::changes("PUT /security/hardening/{setting}"))]
+    #[command(add = Facts::changes("PUT /security/hardening/{setting}", Destroys::Nothing))]
     AcceptUnsafe {
         /// The setting. `cairn explain unsafe-setting` shows those in use.
         #[arg(value_parser = UnsafeSetting::ALL.map(|setting| setting.name))]

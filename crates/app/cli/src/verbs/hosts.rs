@@ -11,7 +11,7 @@ pub mod supervisor;
 use crate::context::Context;
 use crate::report::Report;
 use anyhow::Result;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_hosts::procedures::{address, identity};
 use clap::{Args, Subcommand};
 use plan::DryRun;
@@ -21,13 +21,15 @@ use std::path::PathBuf;
 #[derive(Subcommand, Debug)]
 pub enum ChangeCommand {
     /// Removes a host that is alive or lost, with its servers, services and units.
-    #[command(add = Facts::changes("DELETE /hosts/{host}"))]
+    #[command(add = Facts::changes("DELETE /hosts/{host}", Destroys::Named))]
     Delete(leaving::RemoveArgs),
     /// Moves this host's servers and services to its new address, or to a renumbered network.
-    #[command(add = Facts::changes("PUT /hosts/{host}/address"))]
+    #[command(add = Facts::changes("PUT /hosts/{host}/address", Destroys::Nothing))]
     Address(AddressArgs),
     /// Gives a cloned host an id and a key of its own, and disables its copies of servers.
-    #[command(add = Facts::changes_without_route("the cluster cannot ask a clone apart from its original"))]
+    #[command(
+        add = Facts::changes_without_route("the cluster cannot ask a clone apart from its original", Destroys::Nothing)
+    )]
     NewId(NewIdArgs),
 }
 

@@ -13,7 +13,7 @@ use crate::thing::with_field;
 use crate::units::VolumeSize;
 use anyhow::Result;
 use cairn_admin::hardening::UnsafeSetting;
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_iscsi::config::{self, NewLun, NewTarget, SectorFormat, TargetChange};
 use cairn_service::Handle;
 use clap::{Args, Subcommand};
@@ -48,7 +48,7 @@ pub enum Iscsi {
         threads: super::nbd::threads::Threads,
     },
     /// Creates a stopped target and prints its IQN.
-    #[command(add = Facts::changes("POST /iscsi/targets"))]
+    #[command(add = Facts::changes("POST /iscsi/targets", Destroys::Nothing))]
     Create {
         /// Name of the target: a-z, 0-9, - and .
         #[arg(short, long)]
@@ -80,13 +80,13 @@ pub enum Iscsi {
     #[command(add = Facts::READS)]
     Show(TargetName),
     /// Changes who may use a target. Sessions that are no longer admitted are closed.
-    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}"))]
+    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}", Destroys::Nothing))]
     Set(Set),
     /// Makes the gateways offer a target.
-    #[command(add = Facts::changes("POST /iscsi/targets/{name}/start"))]
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/start", Destroys::Nothing))]
     Start(TargetName),
     /// Withdraws a target. Refuses while initiators are connected.
-    #[command(add = Facts::changes("POST /iscsi/targets/{name}/stop"))]
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/stop", Destroys::Nothing))]
     Stop {
         /// The target.
         #[command(flatten)]
@@ -96,7 +96,7 @@ pub enum Iscsi {
         force: bool,
     },
     /// Deletes a stopped target. Its volumes are kept.
-    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}"))]
+    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}", Destroys::Nothing))]
     Delete {
         /// The target.
         #[command(flatten)]
@@ -130,7 +130,7 @@ pub enum LunCommand {
         volume: String,
     },
     /// Adds an existing or a new volume to a target.
-    #[command(add = Facts::changes("POST /iscsi/targets/{name}/luns"))]
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/luns", Destroys::Nothing))]
     Create {
         /// The target.
         #[command(flatten)]
@@ -153,7 +153,7 @@ pub enum LunCommand {
         read_only: bool,
     },
     /// Grows the volume of a LUN, also while it is in use.
-    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}/luns/{lun}"))]
+    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}/luns/{lun}", Destroys::Nothing))]
     Grow {
         /// The target.
         #[command(flatten)]
@@ -166,7 +166,7 @@ pub enum LunCommand {
         size: VolumeSize,
     },
     /// Removes a LUN from its target, also while it is in use. Its volume is kept.
-    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}/luns/{lun}"))]
+    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}/luns/{lun}", Destroys::Nothing))]
     Delete {
         /// The target.
         #[command(flatten)]

@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow, bail};
 use cairn_admin::jobs::{self, Job};
 use cairn_admin::{Local, backup_jobs};
 use cairn_client::LocalClient;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_export::Cluster;
 use cairn_types::{ClientId, Timestamp, format_size};
 use cairn_wire::mds::ClusterStat;
@@ -47,13 +47,13 @@ pub enum JobVerb {
         timeout: Option<u64>,
     },
     /// Cancels a job. No data is lost.
-    #[command(add = Facts::changes("POST /jobs/{id}/cancel").for_operators())]
+    #[command(add = Facts::changes("POST /jobs/{id}/cancel", Destroys::Nothing).for_operators())]
     Cancel {
         /// Id of the job.
         id: u64,
     },
     /// Queues the work of a failed or cancelled job again, as a new job.
-    #[command(add = Facts::changes("POST /jobs/{id}/retry").for_operators())]
+    #[command(add = Facts::changes("POST /jobs/{id}/retry", Destroys::Nothing).for_operators())]
     Retry {
         /// Id of the job.
         id: u64,

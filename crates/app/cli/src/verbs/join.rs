@@ -6,14 +6,14 @@ use super::hosts::service;
 use super::project::GrantArgs;
 use crate::context::Context;
 use crate::exit::{self, usage};
-use crate::password::Password;
 use crate::report::Report;
 use crate::units::{format_time, seconds};
+use crate::{input, password};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::hardening::UnsafeSetting;
 use cairn_admin::invitations::{self, Token};
 use cairn_admin::projects::Grants;
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_env_real::trust::Trust;
 use cairn_hosts::procedures::joining::{Host, Security, Servers, StartConsole};
 use cairn_hosts::procedures::plan::Runner;
@@ -33,7 +33,7 @@ const CLOCK_SECONDS_MAX: u64 = 60;
 #[derive(Subcommand, Debug)]
 pub enum JoinCommand {
     /// Creates the cluster that -c names, with this host's servers and the console, and enables their units.
-    #[command(add = Facts::changes_without_route("it creates the cluster"))]
+    #[command(add = Facts::changes_without_route("it creates the cluster", Destroys::Named))]
     Init {
         /// Address at which the other hosts reach this one, `IP[:PORT]`. The port is that of the metadata server.
         #[arg(short = 'a', value_name = "ADDR")]
@@ -55,7 +55,7 @@ pub enum JoinCommand {
         host: HostArgs,
     },
     /// Prints a one-time token with which another host joins.
-    #[command(add = Facts::changes("POST /security/invitations"))]
+    #[command(add = Facts::changes("POST /security/invitations", Destroys::Nothing))]
     Invite {
         /// Prints this many tokens, one for each host.
         #[arg(long, default_value_t = 1)]
@@ -77,7 +77,9 @@ pub enum JoinCommand {
     ///
     /// If a step fails, the same command continues from there. A host that was installed again takes the place of its
     /// earlier self.
-    #[command(add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet"))]
+    #[command(
+        add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet", Destroys::Named)
+    )]
     Join {
         /// The output of `cairn node invite`, or `-` to read it from standard input. A host that has joined needs none.
         #[arg(add = Mark::Secret)]
@@ -141,7 +143,7 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
                 return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
             }
             let context = &context.patient();
-            let new_key = || Password::ask(password_file.as_deref(), true)?.key(context.name()?);
+            let new_key = || password::key(context, password_file.as_deref(), true);
             let console: StartConsole<'_> = &|units| start_console(context, units);
             let yes = host.store.yes;
             let security = Security { hardens_existing: *hardened, accepted: accept_unsafe.clone() };
@@ -165,9 +167,7 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
         JoinCommand::Join { key_file: Some(path), .. } => join_with_key_file(context, path).map(Report::from),
         JoinCommand::Join { token, key_file: None, addr, mds, no_mds, replaces, host } => {
             let token = match token.as_deref() {
-                Some("-") => {
-                    Some(Token::parse(&crate::password::first_line(std::io::stdin().lock())?.unwrap_or_default())?)
-                }
+                Some("-") => Some(Token::parse(&input::secret(Path::new("-"))?)?),
                 None if context.key().is_err() => {
                     return Err(usage("give a token of `cairn node invite`; only a host that has joined needs none"));
                 }
@@ -213,7 +213,9 @@ fn start_console(context: &Context, units: &Units) -> Result<Option<String>> {
         let own = context.host()?.to_string();
         if !placed.iter().any(|it| it.state == State::Running) {
             let options = placed.into_iter().find(|it| it.host_id == own).map_or(Options::default(), |it| it.options);
-            service::check(&service::add(context, Kind::Console, &[own], &options)?, |it| it == State::Running)?;
+            service::check(&service::add(context, Kind::Console, &[own], &|_| Ok(options.clone()))?, |it| {
+                it == State::Running
+            })?;
         }
         service::login_link(context)
     };
@@ -267,8 +269,7 @@ fn write_key_file(context: &Context, path: &Path, grants: &Grants) -> Result<()>
 fn join_with_key_file(context: &Context, path: &Path) -> Result<()> {
     // It changes nothing in the cluster.
     cairn_command::audit::disarm();
-    let text = std::fs::read(path).and_then(|bytes| cairn_types::text::decode(&bytes));
-    let token = Token::parse_key_file(&text.with_context(|| format!("read {}", path.display()))?)?;
+    let token = Token::parse_key_file(&input::text(path)?)?;
     let context = context.or_cluster(&token.cluster_name);
     if context.name()? != token.cluster_name {
         return Err(usage(format!("the key file is for cluster {}, not {}", token.cluster_name, context.name()?)));

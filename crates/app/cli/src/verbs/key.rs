@@ -6,10 +6,10 @@ use crate::report::Report;
 use crate::table::print_table;
 use crate::thing::Thing;
 use crate::units::format_time;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow};
 use cairn_admin::keys::{self, EncryptionKey, SecretSource, WrappedKey};
 use cairn_admin::{Local, secrets};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_objects::Node;
 use cairn_objects::catalog::Catalog;
 use cairn_service::Handle;
@@ -17,13 +17,10 @@ use cairn_types::Timestamp;
 use cairn_wire::mds::SessionKind;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 const KEY: Thing = Thing::new("key", "key").by(&["name", "id"]);
 
-/// Longest exported key that is read, in bytes.
-const EXPORT_SIZE_MAX: u64 = 64 << 10;
 /// Files and directories that a listing examines by default.
 const FILES_MAX: usize = 10_000;
 
@@ -59,7 +56,7 @@ pub(super) fn secret_file(file: &std::path::Path) -> Result<SecretSource> {
 #[derive(Subcommand, Debug)]
 pub enum KeyCommand {
     /// Generates a key, wraps it with a secret, and loads it on this host.
-    #[command(add = Facts::changes("POST /keys/{name}"))]
+    #[command(add = Facts::changes("POST /keys/{name}", Destroys::Nothing))]
     Create {
         /// Name of the key.
         name: String,
@@ -68,7 +65,9 @@ pub enum KeyCommand {
         secret: SecretArgs,
     },
     /// Checks the secret of a key, and records where this host gets it.
-    #[command(add = Facts::changes_without_route("the cluster never names a file or a command of a host"))]
+    #[command(
+        add = Facts::changes_without_route("the cluster never names a file or a command of a host", Destroys::Nothing)
+    )]
     Load {
         /// Name of the key.
         name: String,
@@ -80,7 +79,7 @@ pub enum KeyCommand {
         force: bool,
     },
     /// Wraps a key with a new secret. The current one must be loaded on this host. No data is rewritten.
-    #[command(add = Facts::changes("POST /keys/{name}/rotate"))]
+    #[command(add = Facts::changes("POST /keys/{name}/rotate", Destroys::Nothing))]
     Rotate {
         /// Name of the key.
         name: String,
@@ -89,7 +88,7 @@ pub enum KeyCommand {
         secret: SecretArgs,
     },
     /// Deletes a key that nothing uses.
-    #[command(add = Facts::changes("DELETE /keys/{name}"))]
+    #[command(add = Facts::changes("DELETE /keys/{name}", Destroys::Named))]
     Delete {
         /// Name or id of the key.
         name: String,
@@ -118,7 +117,7 @@ pub enum KeyCommand {
         name: String,
     },
     /// Adds a key that `cairn key export` printed, or lets `key load` accept the secret of that export.
-    #[command(add = Facts::changes("POST /keys"))]
+    #[command(add = Facts::changes("POST /keys", Destroys::Nothing))]
     Import {
         /// File with the exported key.
         file: PathBuf,
@@ -127,7 +126,7 @@ pub enum KeyCommand {
         name: Option<String>,
     },
     /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
-    #[command(add = Facts::changes("PUT /security/secrets-key"))]
+    #[command(add = Facts::changes("PUT /security/secrets-key", Destroys::Nothing))]
     WrapSecrets {
         /// Name of the key. Default: the key that was chosen before, or else the cluster password.
         name: Option<String>,
@@ -136,17 +135,13 @@ pub enum KeyCommand {
         force: bool,
     },
     /// Stores the secrets of services in plain again.
-    #[command(add = Facts::changes("DELETE /security/secrets-key"))]
+    #[command(add = Facts::changes("DELETE /security/secrets-key", Destroys::Nothing))]
     UnwrapSecrets,
 }
 
 pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
-    if let KeyCommand::Delete { name, yes: false } = command {
-        match crate::confirm::ask(&format!("Delete key {name}?"))? {
-            Some(true) => {}
-            Some(false) => bail!("nothing was deleted"),
-            None => return Err(usage("nothing was deleted; confirm it with --yes")),
-        }
+    if let KeyCommand::Delete { name, yes } = command {
+        crate::confirm::require(*yes, &format!("this deletes key {name}"))?;
     }
     context.with_local(async |local| {
         Ok(match command {
@@ -255,10 +250,7 @@ fn report(records: usize, state: &str) -> Report {
 }
 
 pub(super) fn read_export(path: &Path) -> Result<WrappedKey> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(EXPORT_SIZE_MAX).read_to_end(&mut bytes));
-    let text =
-        read.and_then(|_| cairn_types::text::decode(&bytes)).with_context(|| format!("read {}", path.display()))?;
+    let text = crate::input::text(path)?;
     serde_json::from_str(&text).map_err(|_| usage(format!("{} was not written by `cairn key export`", path.display())))
 }
 

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_admin::kv;
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_wire::mds::{KV_VALUE_MAX, ask};
 use clap::Subcommand;
 use serde_json::json;
@@ -23,7 +23,7 @@ pub enum KvVerb {
         key: String,
     },
     /// Sets a key.
-    #[command(add = Facts::changes("PUT /kv"))]
+    #[command(add = Facts::changes("PUT /kv", Destroys::Named))]
     Set {
         /// The key, up to 1024 bytes.
         key: String,
@@ -35,7 +35,7 @@ pub enum KvVerb {
         revision: Option<u64>,
     },
     /// Sets a key that does not exist yet.
-    #[command(add = Facts::changes("PUT /kv"))]
+    #[command(add = Facts::changes("PUT /kv", Destroys::Named))]
     Create {
         /// The key, up to 1024 bytes.
         key: String,
@@ -51,7 +51,7 @@ pub enum KvVerb {
         prefix: String,
     },
     /// Deletes a key.
-    #[command(add = Facts::changes("DELETE /kv"))]
+    #[command(add = Facts::changes("DELETE /kv", Destroys::Named))]
     Delete {
         /// The key.
         key: String,

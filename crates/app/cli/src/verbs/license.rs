@@ -3,15 +3,13 @@
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use cairn_admin::config;
 use cairn_admin::license::{self, License, QUOTA};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use clap::{Args, Subcommand};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-const FILE_SIZE_MAX: u64 = 64 << 10;
 const GIB: u64 = 1 << 30;
 
 /// The license commands.
@@ -21,10 +19,10 @@ pub enum LicenseCommand {
     #[command(add = Facts::READS)]
     Show,
     /// Sets the capacity quota from a file. A product key is accepted and ignored.
-    #[command(add = Facts::changes("PATCH /config"))]
+    #[command(add = Facts::changes("PATCH /config", Destroys::Nothing))]
     Set(LoadArgs),
     /// Accepted for compatibility. It contacts no server and changes nothing.
-    #[command(add = Facts::changes_without_route("it changes nothing"))]
+    #[command(add = Facts::changes_without_route("it changes nothing", Destroys::Nothing))]
     Update {
         /// Ignored.
         #[arg(long, value_name = "HOST")]
@@ -89,12 +87,7 @@ fn capacity_text(quota: Option<u64>) -> String {
 }
 
 fn read_quota(path: &Path) -> Result<u64> {
-    let read = || {
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)?.take(FILE_SIZE_MAX).read_to_end(&mut bytes)?;
-        cairn_types::text::decode(&bytes)
-    };
-    let text = read().with_context(|| format!("read {}", path.display()))?;
+    let text = crate::input::text(path)?;
     parse_quota(&text).map_err(|reason| usage(format!("{}: {reason}", path.display())))
 }
 

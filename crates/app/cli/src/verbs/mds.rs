@@ -3,13 +3,13 @@
 use crate::address::advertised;
 use crate::context::{Context, key_of};
 use crate::exit::usage;
-use crate::password::Password;
+use crate::password;
 use crate::quote;
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::{Context as _, Result};
 use cairn_client::cluster::MDS_PORT_DEFAULT;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 pub use cairn_command::metadata_server::{join, make_first};
 use cairn_hosts::procedures::listen::own_address;
 use cairn_hosts::procedures::metadata_server::{self, NewServer};
@@ -86,13 +86,15 @@ pub enum MdsVerb {
         id: String,
     },
     /// Creates a cluster with its first metadata server (-I), or adds one to a cluster.
-    #[command(add = Facts::changes("POST /metadata-servers"))]
+    #[command(add = Facts::changes("POST /metadata-servers", Destroys::Nothing))]
     Create(MakeMdsArgs),
     /// Changes the addresses of stopped metadata servers.
-    #[command(add = Facts::changes_without_route("it changes the files of a stopped metadata server"))]
+    #[command(
+        add = Facts::changes_without_route("it changes the files of a stopped metadata server", Destroys::Nothing)
+    )]
     Set(ConfigureMdsArgs),
     /// Removes a metadata server.
-    #[command(add = Facts::changes("DELETE /metadata-servers/{id}"))]
+    #[command(add = Facts::changes("DELETE /metadata-servers/{id}", Destroys::Nothing))]
     Delete(RmMdsArgs),
     /// Runs a metadata server in the foreground.
     #[command(add = Facts::DAEMON)]
@@ -127,14 +129,13 @@ fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
     if args.init && !context.is_named() {
         return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
     }
-    let name = context.name()?;
     let addr = metadata_server::check_new(context, &args.addr, args.init)?;
     let dir = &args.repository;
     let context = &context.with_bootstrap(&args.bootstrap)?;
     let key = if args.init {
-        Password::ask(args.password_file.as_deref(), true)?.key(name)?
+        password::key(context, args.password_file.as_deref(), true)?
     } else if args.password || args.password_file.is_some() {
-        Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "make-mds")?
+        password::verified_key(context, args.password_file.as_deref(), "make-mds")?
     } else {
         context.key()?
     };

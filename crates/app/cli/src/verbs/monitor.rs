@@ -5,7 +5,8 @@ use crate::exit::usage;
 use crate::report::Report;
 use crate::units::{self, format_seconds, format_time};
 use anyhow::{Context as _, Result, bail};
-use cairn_command::facts::{Api, Facts, Mark};
+use cairn_admin::destruction::Consent;
+use cairn_command::facts::{Api, Destroys, Facts, Mark};
 use cairn_service::Handle;
 use cairn_telemetry::Scope;
 use cairn_telemetry::history::{History, POINTS_MAX, Query, Settings};
@@ -16,7 +17,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use std::io::IsTerminal;
 
-const CHANGES_RETENTION: Mark = Mark::Changes(Api::Route("PATCH /metrics/retention"));
+const CHANGES_RETENTION: Mark = Mark::Changes(Api::Route("PATCH /metrics/retention"), Destroys::More);
 
 /// The subcommands of `metrics`.
 #[derive(Subcommand, Debug)]
@@ -62,17 +63,20 @@ pub struct HistoryArgs {
 #[derive(Args, Debug)]
 pub struct RetentionArgs {
     /// Space for the history, before replication; it overrides the retention times. 0 stops the recording.
-    #[arg(long, value_parser = units::size, add = CHANGES_RETENTION)]
+    #[arg(long, value_parser = units::quota, add = CHANGES_RETENTION)]
     space: Option<u64>,
     /// How long samples of a second are kept. Default: 7d.
-    #[arg(long, value_name = "DURATION", value_parser = retention_time, add = CHANGES_RETENTION)]
+    #[arg(long, value_name = "DURATION", value_parser = units::retention, add = CHANGES_RETENTION)]
     per_second: Option<u64>,
     /// How long samples of a minute are kept. Default: 731d.
-    #[arg(long, value_name = "DURATION", value_parser = retention_time, add = CHANGES_RETENTION)]
+    #[arg(long, value_name = "DURATION", value_parser = units::retention, add = CHANGES_RETENTION)]
     per_minute: Option<u64>,
     /// Returns to the defaults for whatever is not given. The default space is 2 % of the allocatable capacity.
     #[arg(long, add = CHANGES_RETENTION)]
     reset: bool,
+    /// Confirms the deletion of the samples beyond a lower limit.
+    #[arg(short, long)]
+    yes: bool,
 }
 
 /// Runs a `metrics` command.
@@ -142,26 +146,23 @@ fn history(context: &Context, args: &HistoryArgs) -> Result<Report> {
     Ok(Report::new(graph, |_| crate::table::print_screen_table(table)))
 }
 
-async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settings> {
+async fn change_settings(handle: &Handle, args: &RetentionArgs, consent: Consent) -> Result<Settings> {
     let store = handle.store();
     if !args.reset && args.space.or(args.per_second).or(args.per_minute).is_none() {
         return Ok(Settings::load(&store).await?);
     }
     let given =
         Settings { space_bytes: args.space, per_second_seconds: args.per_second, per_minute_seconds: args.per_minute };
-    Settings::change(&store, &given, args.reset, usage).await
-}
-
-/// A shorter time deletes samples, and any number of months is possible.
-fn retention_time(text: &str) -> Result<u64, units::UnitError> {
-    units::period(text, u64::MAX)
+    Ok(Settings::change(&store, &given, args.reset, consent).await?)
 }
 
 fn retention(context: &Context, args: &RetentionArgs) -> Result<Report> {
-    let (settings, pool, tiers) = context.with_cluster(async |client, cluster| {
-        let handle = Handle::attach(client, cluster);
-        let settings = change_settings(&handle, args).await?;
-        Ok((settings, cairn_telemetry::allocatable(cluster).await?, History::new(handle).usage().await?))
+    let (settings, pool, tiers) = crate::confirm::with_consent(args.yes, |consent| {
+        context.with_cluster(async |client, cluster| {
+            let handle = Handle::attach(client, cluster);
+            let settings = change_settings(&handle, args, consent).await?;
+            Ok((settings, cairn_telemetry::allocatable(cluster).await?, History::new(handle).usage().await?))
+        })
     })?;
     let space = settings.space(pool.capacity);
     let (seconds, minutes) = settings.retention();

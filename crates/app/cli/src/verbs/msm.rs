@@ -14,18 +14,16 @@ use cairn_bridge::manager::{
     self, Connection, ManagedCluster, ManagerOverview, ManagerReply, ManagerRequest, ManagerStatus, ManagerToken,
     NewRegistration, PORT_DEFAULT, PairSide, Question, WitnessEvent,
 };
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_mgmt::http::server::Tls;
 use cairn_msm::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, Manager};
 use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand};
-use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
 const USER: Thing = Thing::new("msm user", "user");
 
-const TOKEN_SIZE_MAX: u64 = 4096;
 const QUESTION_TIME_MAX: Duration = Duration::from_secs(30);
 /// A command may wait for a job.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(86_400);
@@ -37,7 +35,7 @@ pub enum ManagerCommand {
     #[command(add = Facts::DAEMON)]
     Serve(ServeArgs),
     /// Registers this cluster with a manager, whose users can then manage it.
-    #[command(add = Facts::changes("PUT /msm"))]
+    #[command(add = Facts::changes("PUT /msm", Destroys::Nothing))]
     Register {
         /// The manager, as HOST or HOST:PORT.
         address: String,
@@ -49,13 +47,15 @@ pub enum ManagerCommand {
         name: Option<String>,
     },
     /// Ends the registration of this cluster, and with it automatic failover.
-    #[command(add = Facts::changes("DELETE /msm"))]
+    #[command(add = Facts::changes("DELETE /msm", Destroys::Nothing))]
     Unregister,
     /// Shows the clusters of the manager, and their replications.
     #[command(add = Facts::READS)]
     Status,
     /// With --msm: removes a cluster that cannot unregister itself.
-    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
+    #[command(
+        add = Facts::changes_without_route("it changes the files of a manager, and no cluster", Destroys::Nothing)
+    )]
     Forget {
         /// Name of the cluster.
         name: String,
@@ -69,7 +69,9 @@ pub enum ManagerCommand {
 #[derive(Subcommand, Debug)]
 pub enum ManagerUserCommand {
     /// Creates a user, and prints the token with which the user logs in.
-    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
+    #[command(
+        add = Facts::changes_without_route("it changes the files of a manager, and no cluster", Destroys::Nothing)
+    )]
     Create {
         /// Name of the user.
         name: String,
@@ -87,7 +89,9 @@ pub enum ManagerUserCommand {
         name: String,
     },
     /// Deletes a user.
-    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
+    #[command(
+        add = Facts::changes_without_route("it changes the files of a manager, and no cluster", Destroys::Nothing)
+    )]
     Delete {
         /// Name of the user.
         name: String,
@@ -98,10 +102,10 @@ pub enum ManagerUserCommand {
 #[derive(Subcommand, Debug)]
 pub enum WitnessCommand {
     /// Lets the manager decide failovers. Run it in both clusters.
-    #[command(add = Facts::changes("PUT /witness"))]
+    #[command(add = Facts::changes("PUT /witness", Destroys::Nothing))]
     Enable,
     /// Turns automatic failover off. Replication goes on.
-    #[command(add = Facts::changes("PUT /witness"))]
+    #[command(add = Facts::changes("PUT /witness", Destroys::Nothing))]
     Disable,
     /// Shows the witness, and which volumes would fail over.
     #[command(add = Facts::READS.for_viewers())]
@@ -138,8 +142,7 @@ pub fn run(context: &Context, command: &ManagerCommand) -> Result<Report> {
         ManagerCommand::Register { address, token, name } => {
             let mut new = NewRegistration { address: address.clone(), token: token.clone(), name: name.clone() };
             if token == "-" {
-                new.token.clear();
-                std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
+                new.token = crate::input::text("-".as_ref())?;
             }
             with_site(context, async |site| manager::register(site, new).await).map(changed)
         }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use cairn_admin::network::paths::{HostInterface, SecondNetwork};
 use cairn_admin::network::second::{self, SecondNetworkSetting};
 use cairn_admin::network::{self, NetworkPath, NetworkReport, WaitingClient};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::format_size;
 
 /// What is done with the network.
@@ -18,7 +18,7 @@ pub enum NetworkCommand {
     #[command(add = Facts::READS)]
     Show,
     /// Gives the hosts a second network, while the cluster serves.
-    #[command(add = Facts::changes("PUT /network/second"))]
+    #[command(add = Facts::changes("PUT /network/second", Destroys::Nothing))]
     Set {
         /// The two addresses of a host, or two subnets in which each host has the same number, as in
         /// 10.0.0.0/24=10.0.1.0/24. The first is the one that the servers have.
@@ -32,7 +32,7 @@ pub enum NetworkCommand {
         add: bool,
     },
     /// Stops using the second network.
-    #[command(add = Facts::changes("DELETE /network/second"))]
+    #[command(add = Facts::changes("DELETE /network/second", Destroys::Nothing))]
     Unset,
 }
 

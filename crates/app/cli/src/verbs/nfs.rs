@@ -9,8 +9,8 @@ use crate::thing::Thing;
 use anyhow::{Context as _, Result};
 use cairn_client::cluster::host_name;
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
-use cairn_command::facts::Facts;
-use cairn_nfs::config::{self, Export, NewExport};
+use cairn_command::facts::{Destroys, Facts};
+use cairn_nfs::config::{self, Export, ExportChange, NewExport};
 use cairn_nfs::{PORT_DEFAULT, PORT_MAPPER_PORT, Server};
 use cairn_service::Handle;
 use cairn_vfs::client::ClientBackend;
@@ -48,7 +48,7 @@ pub enum NfsCommand {
 #[derive(Subcommand, Debug)]
 pub enum ExportCommand {
     /// Exports a directory.
-    #[command(add = Facts::changes("POST /nfs/exports"))]
+    #[command(add = Facts::changes("POST /nfs/exports", Destroys::Nothing))]
     Create {
         /// The directory and its options.
         #[command(flatten)]
@@ -57,8 +57,8 @@ pub enum ExportCommand {
         #[arg(long)]
         replace: bool,
     },
-    /// Replaces the options of an export. Those that are left out return to their defaults.
-    #[command(add = Facts::changes("POST /nfs/exports"))]
+    /// Changes the given options of an export. `--read-only=false` and the like switch one off.
+    #[command(add = Facts::changes("PATCH /nfs/exports/{id}", Destroys::Nothing))]
     Set(ExportArgs),
     /// Lists the exports.
     #[command(add = Facts::READS)]
@@ -72,7 +72,7 @@ pub enum ExportCommand {
     },
 
     /// Removes an export. Its files are kept, and its clients lose access at once.
-    #[command(add = Facts::changes("DELETE /nfs/exports/{id}"))]
+    #[command(add = Facts::changes("DELETE /nfs/exports/{id}", Destroys::Nothing))]
     Delete {
         /// The exported directory.
         #[arg(add = DirectoryArg::Always)]
@@ -86,19 +86,30 @@ pub struct ExportArgs {
     /// The directory, relative to the cluster's root or on a mount.
     #[arg(add = DirectoryArg::Always)]
     path: String,
-    /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, only loopback connections
-    /// are accepted.
+    /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, or with '', only loopback
+    /// connections are accepted.
     #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
-    networks: Vec<String>,
+    networks: Option<Vec<String>>,
     /// Refuses changes.
-    #[arg(long)]
-    read_only: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
     /// Lets root on a client act as root. By default it is mapped to user and group 65534.
-    #[arg(long)]
-    no_root_squash: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    no_root_squash: Option<bool>,
     /// Accepts calls from ports above 1023 too. Any user of a client can then act as any other.
-    #[arg(long)]
-    any_port: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    any_port: Option<bool>,
+}
+
+impl ExportArgs {
+    fn change(&self) -> ExportChange {
+        ExportChange {
+            networks: self.networks.as_ref().map(|all| all.iter().filter(|it| !it.is_empty()).cloned().collect()),
+            read_only: self.read_only,
+            root_squash: self.no_root_squash.map(|is_trusted| !is_trusted),
+            privileged_ports: self.any_port.map(|is_any| !is_any),
+        }
+    }
 }
 
 /// Runs one of them.
@@ -127,20 +138,20 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
 async fn configure(handle: &Handle, command: &ExportCommand) -> Result<Report> {
     let (args, replace) = match command {
         ExportCommand::Create { export, replace } => (export, *replace),
-        ExportCommand::Set(export) => (export, true),
+        ExportCommand::Set(args) => return Ok(report(config::set(handle, &args.path, args.change()).await?)),
         ExportCommand::List => return list(handle).await,
         ExportCommand::Show { path } => return EXPORT.show(config::list(handle).await?, path),
         ExportCommand::Delete { path } => return Ok(config::remove(handle, path).await?.into()),
     };
-    let new = NewExport {
-        path: args.path.clone(),
-        networks: args.networks.clone(),
-        read_only: args.read_only,
-        root_squash: Some(!args.no_root_squash),
-        privileged_ports: Some(!args.any_port),
-        replace,
-    };
-    Ok(Report::new(config::add(handle, &new).await?, |export| print_table(&[export])))
+    let ExportChange { networks, read_only, root_squash, privileged_ports } = args.change();
+    let networks = networks.unwrap_or_default();
+    let read_only = read_only == Some(true);
+    let new = NewExport { path: args.path.clone(), networks, read_only, root_squash, privileged_ports, replace };
+    Ok(report(config::add(handle, &new).await?))
+}
+
+fn report(export: Export) -> Report {
+    Report::new(export, |export| print_table(&[export]))
 }
 
 async fn list(handle: &Handle) -> Result<Report> {

@@ -1,12 +1,13 @@
 //! `cairn nfs client …`: the NFSv4 clients and their locks.
 
 use crate::context::Context;
-use crate::exit::usage;
+use crate::exit::coded;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::units::format_time;
-use anyhow::{Context as _, Result, bail};
-use cairn_command::facts::Facts;
+use anyhow::Result;
+use cairn_admin::Code;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_nfs::clients::{self, Client, ClientState, HeldLock};
 use cairn_service::Handle;
 use cairn_types::Timestamp;
@@ -25,7 +26,7 @@ pub enum ClientCommand {
         id: String,
     },
     /// Takes a client's locks and open files away. It may connect again.
-    #[command(add = Facts::changes("DELETE /nfs/clients/{id}"))]
+    #[command(add = Facts::changes("DELETE /nfs/clients/{id}", Destroys::Nothing))]
     Evict {
         /// The id of the client.
         id: String,
@@ -50,17 +51,13 @@ fn list(context: &Context) -> Result<Vec<Client>> {
 
 fn find(context: &Context, id: &str) -> Result<Client> {
     let found = list(context)?.into_iter().find(|it| it.id == id);
-    found.with_context(|| format!("no NFS client has the id `{id}`; see `cairn nfs client list`"))
+    found.ok_or_else(|| coded(Code::NotFound, format!("no NFS client has the id `{id}`; see `cairn nfs client list`")))
 }
 
 fn evict(context: &Context, Client { id, address, locks, .. }: &Client, yes: bool) -> Result<()> {
     let locks = if locks.len() == 1 { "1 lock".to_owned() } else { format!("{} locks", locks.len()) };
     let loss = format!("client at {address} loses its open files and {locks}, and programs that use them may fail");
-    match if yes { Some(true) } else { crate::confirm::ask(&format!("The {loss}. Evict it?"))? } {
-        Some(true) => {}
-        Some(false) => bail!("nothing was changed"),
-        None => return Err(usage(format!("the {loss}; confirm it with --yes"))),
-    }
+    crate::confirm::require(yes, &format!("the {loss}"))?;
     context.with_cluster(async |client, cluster| Ok(clients::evict(&Handle::attach(client, cluster), id).await?))
 }
 

@@ -4,17 +4,16 @@ use super::project::GrantArgs;
 use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
-use crate::password::Password;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::thing::Thing;
 use crate::units::format_time;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use cairn_admin::nodes::{self, Admission, ClusterNode, LinkSecurity};
 use cairn_admin::projects::{self, Right};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_stdx::ColdSort;
 use cairn_types::{HostId, Timestamp};
 use cairn_wire::auth::ClusterKey;
@@ -48,13 +47,13 @@ pub enum TrustCommand {
         node: String,
     },
     /// Switches TLS between nodes on or off while the cluster serves.
-    #[command(add = Facts::changes("PUT /security/tls"))]
+    #[command(add = Facts::changes("PUT /security/tls", Destroys::Nothing))]
     Tls {
         /// The new setting.
         setting: Switch,
     },
     /// Changes the cluster password. Hosts that have joined are not affected.
-    #[command(add = Facts::changes("PUT /security/password"))]
+    #[command(add = Facts::changes("PUT /security/password", Destroys::Nothing))]
     Password {
         /// Reads the new password from the first line of a file instead of prompting.
         #[arg(long)]
@@ -69,7 +68,7 @@ pub enum TrustCommand {
     #[command(flatten)]
     Hardening(super::hardening::HardeningCommand),
     /// Sets rights of a client host. Its other rights stay.
-    #[command(add = Facts::changes("PATCH /security/nodes/{node}"))]
+    #[command(add = Facts::changes("PATCH /security/nodes/{node}", Destroys::Nothing))]
     Grant {
         /// Name, host id or key of the host, as `cairn node list` shows them.
         node: String,
@@ -77,7 +76,7 @@ pub enum TrustCommand {
         rights: GrantArgs,
     },
     /// Takes projects away from a client host. Its I/O to their volumes fails within seconds.
-    #[command(add = Facts::changes("PATCH /security/nodes/{node}"))]
+    #[command(add = Facts::changes("PATCH /security/nodes/{node}", Destroys::Nothing))]
     Ungrant {
         /// Name, host id or key of the host, as `cairn node list` shows them.
         node: String,
@@ -86,7 +85,7 @@ pub enum TrustCommand {
         projects: Vec<String>,
     },
     /// Locks a host out. Unless it is a client, the cluster password is disabled, because that host knows its key.
-    #[command(add = Facts::changes("POST /security/nodes/{node}/expel"))]
+    #[command(add = Facts::changes("POST /security/nodes/{node}/expel", Destroys::Nothing))]
     Expel {
         /// Name, host id or key of the host, as `cairn node list` shows them.
         node: String,
@@ -119,11 +118,11 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
             (state, "the password admits no more hosts; keep it, because a recovery of the metadata may need it")
         }
         TrustCommand::Password { password_file, admit_hosts, .. } => {
-            let password = Password::ask_with("New cluster password: ", password_file.as_deref(), true)?;
+            let password = crate::input::ask_secret("new cluster password", password_file.as_deref(), true)?;
             let admission = if *admit_hosts { Admission::Enabled } else { Admission::Unchanged };
             let state = context.with_local(async |local| {
                 let renews_secret = nodes::renews_secret(local).await?;
-                let state = nodes::set_password(local, password.text().into(), admission).await?;
+                let state = nodes::set_password(local, password.as_str().into(), admission).await?;
                 if !renews_secret {
                     eprintln!("warning: earlier passwords open the secrets until you change it after the upgrade");
                 }
@@ -184,15 +183,9 @@ fn role_of(node: &ClusterNode) -> String {
 }
 
 fn expel(context: &Context, node: &ClusterNode, force: bool, yes: bool) -> Result<LinkSecurity> {
-    if !yes {
-        let what = format!("host {} (key {:.16})", node.name, node.key);
-        let more = if node.limited_key().is_some() { "" } else { " and its tokens, and disables the cluster password" };
-        match confirm::ask(&format!("Expel {what}? That ends its I/O{more}."))? {
-            Some(true) => {}
-            Some(false) => bail!("nothing was changed"),
-            None => bail!("expelling {what} ends its I/O{more}; confirm with --yes"),
-        }
-    }
+    let what = format!("host {} (key {:.16})", node.name, node.key);
+    let more = if node.limited_key().is_some() { "" } else { " and its tokens, and disables the cluster password" };
+    confirm::require(yes, &format!("expelling {what} ends its I/O{more}"))?;
     context.with_local(async |local| Ok(nodes::expel(local, node, force).await?))
 }
 

@@ -5,7 +5,7 @@ mod members;
 
 use crate::report::Report;
 use cairn_admin::hardening::UnsafeSetting;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 pub use members::{HostCommand, NamespaceCommand};
 
 use super::nbd::stop_signal;
@@ -33,7 +33,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 #[derive(Subcommand, Debug)]
 pub enum Action {
     /// Creates a subsystem, which is stopped until `start`.
-    #[command(add = Facts::changes("POST /nvme/subsystems"))]
+    #[command(add = Facts::changes("POST /nvme/subsystems", Destroys::Nothing))]
     Create {
         /// A name that begins with `nqn.` is also the NQN; otherwise the NQN is generated.
         name: String,
@@ -61,7 +61,7 @@ pub enum Action {
     },
     /// Changes who may use a subsystem. Hosts that lose access are disconnected.
     #[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
-    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}", Destroys::Nothing))]
     Set {
         /// The subsystem.
         name: String,
@@ -73,19 +73,19 @@ pub enum Action {
         hosts: Option<Vec<String>>,
     },
     /// Makes all gateways serve a subsystem.
-    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}", Destroys::Nothing))]
     Start {
         /// The subsystem.
         name: String,
     },
     /// Disconnects the hosts of a subsystem and closes its volumes.
-    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}", Destroys::Nothing))]
     Stop {
         /// The subsystem.
         name: String,
     },
     /// Deletes a stopped subsystem. Its volumes are kept.
-    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}"))]
+    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}", Destroys::Nothing))]
     Delete {
         /// The subsystem.
         name: String,

@@ -9,7 +9,7 @@ use crate::mounted_paths::DirectoryArg;
 use crate::report::Report;
 use crate::units::format_time;
 use anyhow::{Result, anyhow};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
 use cairn_types::Timestamp;
 use cairn_wire::mds::CsState;
@@ -19,10 +19,10 @@ use clap::{Args, Subcommand};
 #[derive(Subcommand, Debug)]
 pub enum PolicyCommand {
     /// Creates a policy.
-    #[command(add = Facts::changes("POST /policies").for_operators())]
+    #[command(add = Facts::changes("POST /policies", Destroys::More).for_operators())]
     Create(PolicyArgs),
     /// Changes the given settings of a policy. Snapshots that it no longer keeps are deleted at once.
-    #[command(add = Facts::changes("PUT /policies/{name}").for_operators())]
+    #[command(add = Facts::changes("PUT /policies/{name}", Destroys::More).for_operators())]
     Set(PolicyArgs),
     /// Lists the policies.
     #[command(add = Facts::READS.for_viewers())]
@@ -34,13 +34,13 @@ pub enum PolicyCommand {
         name: String,
     },
     /// Takes the snapshots of a policy now, and applies its retention.
-    #[command(add = Facts::changes("POST /policies/{name}/run").for_operators())]
+    #[command(add = Facts::changes("POST /policies/{name}/run", Destroys::Named).for_operators())]
     Run {
         /// Name of the policy.
         name: String,
     },
     /// Deletes a policy. Its snapshots stay.
-    #[command(add = Facts::changes("DELETE /policies/{name}").for_operators())]
+    #[command(add = Facts::changes("DELETE /policies/{name}", Destroys::Nothing).for_operators())]
     Delete {
         /// Name of the policy.
         name: String,
@@ -76,6 +76,9 @@ pub struct PolicyArgs {
     /// Changes nothing, and only says how many snapshots would be deleted.
     #[arg(long, add = Mark::DryRun)]
     dry_run: bool,
+    /// Confirms the deletion of the snapshots and copies that these settings do not keep.
+    #[arg(short = 'y', long)]
+    yes: bool,
 }
 
 impl PolicyArgs {
@@ -134,25 +137,14 @@ fn missing_scheduler(context: &Context, has_policies: bool) -> Result<Option<Str
     Ok(is_missing.then(|| "no management service is running, so no snapshot is scheduled; start `cairn mgmt`".into()))
 }
 
-/// Creates a policy or changes `old`, after it has said which snapshots that costs.
+/// Creates a policy or changes `old`, once the snapshots that this costs are confirmed.
 fn change(context: &Context, args: &PolicyArgs, old: Option<Policy>) -> Result<PolicyInfo> {
     let new = args.apply(old.clone().unwrap_or_default())?;
-    let count = context.with_local(async |local| Ok(cairn_policy::count_expired(local, &new).await?))?;
-    let copies = |policy: &Policy| policy.copy.clone().and_then(|copy| Some((copy.peer?, copy.keep)));
-    if let (Some((peer, before)), Some((same, after))) = (old.as_ref().and_then(copies), copies(&new))
-        && peer == same
-        && before.surplus_over(&after) > 0
-    {
-        eprintln!("warning: cluster {peer} deletes up to {} copies of each volume", before.surplus_over(&after));
-    }
-    let plan = format!("{count} existing snapshot(s)");
-    match &old {
-        Some(old) if old.keep != new.keep => {
-            let level = if count > 0 { "warning" } else { "note" };
-            eprintln!("{level}: keeping {} in place of {} deletes {plan}", new.keep, old.keep);
-        }
-        _ if count > 0 || args.dry_run || args.copy_keep.is_some() => eprintln!("note: these settings delete {plan}"),
-        _ => {}
+    let count = crate::confirm::with_consent(args.yes || args.dry_run, |consent| {
+        context.with_local(async |local| Ok(cairn_policy::check_change(local, old.as_ref(), &new, consent).await?))
+    })?;
+    if args.dry_run {
+        eprintln!("note: these settings delete {count} existing snapshot(s)");
     }
     let info = match old {
         _ if args.dry_run => PolicyInfo::new(new, None),

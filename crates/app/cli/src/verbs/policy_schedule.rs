@@ -5,8 +5,6 @@ use cairn_command::lists;
 use cairn_policy::{Policy, Retention};
 use clap::Args;
 
-const EVERY_SECONDS_MAX: u64 = 366 * 86_400;
-
 /// When a policy runs, what it keeps, and the volumes that it names.
 #[derive(Args, Debug)]
 pub struct PolicyScheduleArgs {
@@ -14,10 +12,10 @@ pub struct PolicyScheduleArgs {
     #[arg(long, value_name = "COUNTS")]
     pub(super) keep: Option<Retention>,
     /// Time between runs, such as 15m or 6h. Default, or with 0: the shortest period of --keep.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
+    #[arg(long, value_name = "TIME", value_parser = period)]
     every: Option<u64>,
     /// Time of day at which it runs, such as 02:30; shorter intervals count from it. Default, or if empty: 00:00.
-    #[arg(long, value_name = "HH:MM")]
+    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     at: Option<String>,
     /// Time zone of --at and of the days that --keep counts, such as Europe/Berlin. Default, or if empty: UTC.
     #[arg(long, value_name = "ZONE")]
@@ -33,6 +31,11 @@ pub struct PolicyScheduleArgs {
     freeze: Option<bool>,
 }
 
+/// The hour may lack its leading zero.
+fn time_of_day(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() })
+}
+
 impl PolicyScheduleArgs {
     /// `old` with the options that were given.
     pub(super) fn apply(&self, old: Policy) -> Policy {
@@ -41,12 +44,6 @@ impl PolicyScheduleArgs {
             _ => given.iter().filter(|it| !it.is_empty()).cloned().collect(),
         };
         let time_zone = self.time_zone.clone().or(old.time_zone.clone()).filter(|it| !it.is_empty());
-        if old.keep.total() > 0 && time_zone != old.time_zone {
-            eprintln!(
-                "warning: days, weeks and months now end at another time. Of two kept copies that then share one, \
-                 the older is deleted, in a peer too"
-            );
-        }
         Policy {
             every_seconds: self.every.or(old.every_seconds).filter(|every| *every > 0),
             at: self.at.clone().or(old.at).filter(|it| !it.is_empty()),

@@ -7,7 +7,7 @@ use crate::table::print_table;
 use crate::units;
 use anyhow::Result;
 use cairn_admin::projects::{self, Grants, Project, ProjectUpdate, Right};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_types::format_size;
 use clap::{Args, Subcommand};
 
@@ -15,10 +15,10 @@ use clap::{Args, Subcommand};
 #[derive(Subcommand, Debug)]
 pub enum ProjectVerb {
     /// Creates a project.
-    #[command(add = Facts::changes("POST /projects"))]
+    #[command(add = Facts::changes("POST /projects", Destroys::Nothing))]
     Create(ProjectArgs),
     /// Changes the quota, the directory, the keys or the templates of a project.
-    #[command(add = Facts::changes("PATCH /projects/{name}"))]
+    #[command(add = Facts::changes("PATCH /projects/{name}", Destroys::Nothing))]
     Set(ProjectArgs),
     /// Lists the projects.
     #[command(add = Facts::READS)]
@@ -30,7 +30,7 @@ pub enum ProjectVerb {
         name: String,
     },
     /// Moves volumes, with their snapshots, into a project. The hosts of their former project lose them.
-    #[command(add = Facts::changes("PATCH /volumes/{volume}"))]
+    #[command(add = Facts::changes("PATCH /volumes/{volume}", Destroys::Nothing))]
     Assign {
         /// Name of the project.
         name: String,
@@ -38,10 +38,10 @@ pub enum ProjectVerb {
         selection: Selection,
     },
     /// Takes volumes out of their project. Only administrators reach them then.
-    #[command(add = Facts::changes("PATCH /volumes/{volume}"))]
+    #[command(add = Facts::changes("PATCH /volumes/{volume}", Destroys::Nothing))]
     Unassign(Selection),
     /// Deletes a project that has no volumes, files or API tokens, and the rights in it.
-    #[command(add = Facts::changes("DELETE /projects/{name}"))]
+    #[command(add = Facts::changes("DELETE /projects/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the project.
         name: String,

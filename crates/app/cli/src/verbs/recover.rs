@@ -7,7 +7,7 @@ pub mod scan;
 
 use crate::context::Context;
 use crate::exit::{self, usage};
-use crate::password::Password;
+use crate::password;
 use crate::quote;
 use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
@@ -121,8 +121,7 @@ pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
 pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     let name = context.name()?;
     let ask = args.password || args.password_file.is_some();
-    let key =
-        if ask { Password::ask(args.password_file.as_deref(), false)?.offline_key(context)? } else { context.key()? };
+    let key = if ask { password::key(context, args.password_file.as_deref(), false)? } else { context.key()? };
     refuse_if_alive(context, &args.sources)?;
     let addr = own_address(context, &args.addr)?;
     let mut fresh = None;

@@ -7,6 +7,9 @@ mod properties;
 mod serve;
 mod settings;
 
+pub use keys::NewKeyArgs;
+
+use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
@@ -14,9 +17,9 @@ use crate::table::print_table;
 use crate::thing::Thing;
 use crate::thing::with_field;
 use crate::units::format_time;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::protection::Protection;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserChange, UserInfo};
@@ -45,7 +48,7 @@ pub enum S3Command {
     Status,
     /// Sets how objects are protected, or switches the access log. Existing objects are converted while in use.
     #[command(group(clap::ArgGroup::new("scheme").required(true)))]
-    #[command(add = Facts::changes("PATCH /s3"))]
+    #[command(add = Facts::changes("PATCH /s3", Destroys::Nothing))]
     Set {
         /// Erasure coding with M data and N parity shards, such as 3+2. It needs M+N failure domains and an agent.
         #[arg(long, value_name = "M+N", group = "scheme")]
@@ -58,7 +61,7 @@ pub enum S3Command {
         access_log: Option<String>,
     },
     /// Raises the number of shards, so that more gateways have one. They split one at a time while they are in use.
-    #[command(add = Facts::changes("PATCH /s3"))]
+    #[command(add = Facts::changes("PATCH /s3", Destroys::Nothing))]
     Split {
         /// Number of shards to have, at most 128. Twice, four times or eight times the first number spreads evenly.
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(cairn_objects::catalog::SHARDS_MAX)))]
@@ -85,7 +88,7 @@ pub struct QuotaArgs {
     #[arg(long, value_name = "SIZE", value_parser = crate::units::quota)]
     max_size: Option<u64>,
     /// Most objects; 0 removes the limit.
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = crate::units::count)]
     max_objects: Option<u64>,
 }
 
@@ -106,7 +109,7 @@ pub struct UserName {
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
     /// Creates a user and prints a key pair. The secret key is not shown again.
-    #[command(add = Facts::changes("POST /s3/users"))]
+    #[command(add = Facts::changes("POST /s3/users", Destroys::Nothing))]
     Create {
         /// The name of the user.
         user: String,
@@ -130,7 +133,7 @@ pub enum UserCommand {
     #[command(add = Facts::READS)]
     Show(UserName),
     /// Sets the limits for the sum of a user's buckets, and for the user's requests.
-    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
+    #[command(add = Facts::changes("PATCH /s3/users/{name}", Destroys::Nothing))]
     Set {
         /// The name of the user.
         user: String,
@@ -138,20 +141,20 @@ pub enum UserCommand {
         #[command(flatten)]
         quota: QuotaArgs,
         /// Most requests per second, over all gateways; 0 removes the limit.
-        #[arg(long, value_name = "COUNT")]
+        #[arg(long, value_name = "COUNT", value_parser = crate::units::count)]
         request_limit: Option<u64>,
         /// Most bytes per second for uploads and downloads together, at least 1M; 0 removes the limit.
         #[arg(long, value_name = "RATE", value_parser = crate::units::rate)]
         bandwidth_limit: Option<u64>,
     },
     /// Refuses the user's keys from now on. The buckets stay.
-    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
+    #[command(add = Facts::changes("PATCH /s3/users/{name}", Destroys::Nothing))]
     Disable(UserName),
     /// Accepts the keys of a disabled user again.
-    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
+    #[command(add = Facts::changes("PATCH /s3/users/{name}", Destroys::Nothing))]
     Enable(UserName),
     /// Deletes a user who owns no bucket.
-    #[command(add = Facts::changes("DELETE /s3/users/{name}"))]
+    #[command(add = Facts::changes("DELETE /s3/users/{name}", Destroys::Nothing))]
     Delete(UserName),
 }
 
@@ -170,10 +173,10 @@ pub enum KeyCommand {
     },
 
     /// Gives a user another key pair and prints it. It may be imported, limited or expiring.
-    #[command(add = Facts::changes("POST /s3/keys"))]
+    #[command(add = Facts::changes("POST /s3/keys", Destroys::Nothing))]
     Create(keys::NewKeyArgs),
     /// Revokes a key pair.
-    #[command(add = Facts::changes("DELETE /s3/keys/{access_key}"))]
+    #[command(add = Facts::changes("DELETE /s3/keys/{access_key}", Destroys::Nothing))]
     Delete {
         /// The access key.
         access_key: String,
@@ -184,7 +187,7 @@ pub enum KeyCommand {
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
     /// Creates a private bucket for a user.
-    #[command(add = Facts::changes("POST /s3/buckets"))]
+    #[command(add = Facts::changes("POST /s3/buckets", Destroys::Nothing))]
     Create {
         /// The name of the bucket.
         bucket: String,
@@ -212,7 +215,7 @@ pub enum BucketCommand {
         bucket: String,
     },
     /// Gives a bucket and the objects of its owner to another user.
-    #[command(add = Facts::changes("PATCH /s3/buckets/{name}"))]
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}", Destroys::Nothing))]
     SetOwner {
         /// The name of the bucket.
         bucket: String,
@@ -220,7 +223,7 @@ pub enum BucketCommand {
         user: String,
     },
     /// Sets the limits of a bucket.
-    #[command(add = Facts::changes("PATCH /s3/buckets/{name}"))]
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}", Destroys::Nothing))]
     Set {
         /// The name of the bucket.
         bucket: String,
@@ -231,8 +234,8 @@ pub enum BucketCommand {
     /// Its versioning, lifecycle rules and policy.
     #[command(flatten)]
     Settings(settings::SettingsCommand),
-    /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
-    #[command(add = Facts::changes("DELETE /s3/buckets/{name}"))]
+    /// Deletes a bucket with all its objects, versions and uploads. It is refused while a version is locked.
+    #[command(add = Facts::changes("DELETE /s3/buckets/{name}", Destroys::More))]
     Delete {
         /// The name of the bucket.
         bucket: String,
@@ -363,18 +366,11 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<Report> {
         }
         BucketCommand::Settings(command) => settings::run(context, command),
         BucketCommand::Delete { bucket, yes } => {
-            let BucketInfo { id, usage: used, owner, .. } = info(bucket)?;
-            let question = format!(
-                "Delete bucket {bucket} of {owner} with its {} objects ({})?",
-                used.objects,
-                size_text(used.bytes)
-            );
-            match if *yes { Some(true) } else { crate::confirm::ask(&question)? } {
-                Some(true) => {}
-                Some(false) => bail!("nothing was deleted"),
-                None => return Err(usage(format!("this deletes all objects of {bucket}; confirm with --yes"))),
-            }
-            with_catalog(context, async |it| it.delete_bucket(bucket, Some(&id)).await).map(Report::from)
+            let BucketInfo { id, owner, .. } = info(bucket)?;
+            confirm::on_terminal(*yes, &format!("this deletes bucket {bucket} of {owner}"))?;
+            confirm::with_consent(*yes, |consent| {
+                objects::with_bucket(context, bucket, async |it| Ok(it.delete_bucket(Some(&id), consent).await?.into()))
+            })
         }
     }
 }

@@ -9,12 +9,12 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::shell;
 use crate::report::{Listing, Report};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use cairn_admin::access::Scope;
 use cairn_admin::freeze::{self, SnapshotMarks};
 use cairn_admin::snapshot_protection::{self, Protected};
 use cairn_admin::snapshots;
-use cairn_command::facts::{Facts, Mark, Stdout};
+use cairn_command::facts::{Destroys, Facts, Mark, Stdout};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
@@ -31,7 +31,7 @@ pub enum SnapshotVerb {
     #[command(
         override_usage = "cairn snapshot create <VOLUME> <NAME>\n       cairn snapshot create --group <VOLUME>... [--name] <NAME>"
     )]
-    #[command(add = Facts::changes("POST /snapshots").for_operators())]
+    #[command(add = Facts::changes("POST /snapshots", Destroys::Nothing).for_operators())]
     Create {
         /// The volume, then the name of the snapshot.
         #[arg(required = true, value_name = "VOLUME NAME", add = Mark::Volume)]
@@ -67,7 +67,7 @@ pub enum SnapshotVerb {
         wait: bool,
     },
     /// Renames a snapshot.
-    #[command(add = Facts::changes("PATCH /volumes/{volume}/snapshots/{name}").for_operators())]
+    #[command(add = Facts::changes("PATCH /volumes/{volume}/snapshots/{name}", Destroys::Nothing).for_operators())]
     Rename {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -76,7 +76,7 @@ pub enum SnapshotVerb {
         new_name: String,
     },
     /// Deletes snapshots, in any order. Clones are not affected. An agent frees the space.
-    #[command(add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}").for_operators())]
+    #[command(add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}", Destroys::Named).for_operators())]
     Delete {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
@@ -86,14 +86,18 @@ pub enum SnapshotVerb {
         yes: bool,
     },
     /// Protects snapshots from deletion, by a user or a policy. Their volumes cannot be deleted either.
-    #[command(add = Facts::changes("PUT /volumes/{volume}/snapshots/{name}/protection").for_operators())]
+    #[command(
+        add = Facts::changes("PUT /volumes/{volume}/snapshots/{name}/protection", Destroys::Nothing).for_operators()
+    )]
     Protect {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
     },
     /// Lifts the protection of snapshots.
-    #[command(add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}/protection").for_operators())]
+    #[command(
+        add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}/protection", Destroys::Nothing).for_operators()
+    )]
     Unprotect {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
@@ -123,7 +127,7 @@ pub enum SnapshotVerb {
         file: Option<PathBuf>,
     },
     /// Reads a stream from standard input. A full stream creates the volume; an incremental one advances it.
-    #[command(add = Facts::changes("POST /snapshot-imports"))]
+    #[command(add = Facts::changes("POST /snapshot-imports", Destroys::Named))]
     Receive {
         /// Name of the volume.
         #[arg(add = Mark::Volume)]
@@ -232,9 +236,7 @@ fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {
     })?;
     snapshots.cold_sort_by_key(|snapshot| snapshot.layer);
     snapshots.dedup_by_key(|snapshot| snapshot.layer);
-    if !yes && confirm::ask(&format!("Delete {}?", names.join(", ")))? == Some(false) {
-        bail!("nothing was deleted");
-    }
+    confirm::on_terminal(yes, &format!("this deletes {}", names.join(", ")))?;
     context.with_cluster(async |client, cluster| {
         for snapshot in &snapshots {
             cluster.delete_snapshot(snapshot.layer).await?;

@@ -8,7 +8,7 @@ use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::qos::{self, Qos};
 use cairn_admin::templates::{self, Definition, Template};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_wire::mds::qos::TAG_PREFIX;
 use clap::Subcommand;
 use serde_json::json;
@@ -17,7 +17,7 @@ use serde_json::json;
 #[derive(Subcommand, Debug)]
 pub enum TemplateVerb {
     /// Creates a template.
-    #[command(add = Facts::changes("POST /templates").for_operators())]
+    #[command(add = Facts::changes("POST /templates", Destroys::Nothing).for_operators())]
     Create {
         /// Name of the template.
         name: String,
@@ -26,7 +26,7 @@ pub enum TemplateVerb {
         pairs: Vec<String>,
     },
     /// Changes a template. Existing volumes keep their settings until `volume set VOLUME template=NAME`.
-    #[command(add = Facts::changes("PATCH /templates/{name}").for_operators())]
+    #[command(add = Facts::changes("PATCH /templates/{name}", Destroys::Nothing).for_operators())]
     Set {
         /// Name of the template.
         name: String,
@@ -44,7 +44,7 @@ pub enum TemplateVerb {
         name: String,
     },
     /// Deletes a template. Volumes keep their settings.
-    #[command(add = Facts::changes("DELETE /templates/{name}").for_operators())]
+    #[command(add = Facts::changes("DELETE /templates/{name}", Destroys::Nothing).for_operators())]
     Delete {
         /// Name of the template.
         name: String,

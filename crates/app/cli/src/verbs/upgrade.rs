@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::upgrade::{self, UpgradeMember, UpgradeStatus};
-use cairn_command::facts::{Api, Mark};
+use cairn_command::facts::{Api, Destroys, Mark};
 use cairn_types::Level;
 use clap::Args;
 use serde_json::json;
@@ -15,10 +15,12 @@ use serde_json::json;
 #[derive(Args, Debug)]
 pub struct UpgradeArgs {
     /// Enables the features of the new release. The previous release cannot be started afterwards.
-    #[arg(long, add = Mark::Changes(Api::Route("POST /upgrade/finalize")))]
+    #[arg(long, add = Mark::Changes(Api::Route("POST /upgrade/finalize"), Destroys::Nothing))]
     finalize: bool,
     /// Restarts the units of one host after the other, once the new package is installed on all.
-    #[arg(long, conflicts_with = "finalize", add = Mark::Changes(Api::Route("POST /upgrade/rolling")))]
+    #[arg(
+        long, conflicts_with = "finalize", add = Mark::Changes(Api::Route("POST /upgrade/rolling"), Destroys::Nothing)
+    )]
     rolling: bool,
     /// Shows what --rolling would restart.
     #[arg(long, requires = "rolling", add = Mark::DryRun)]
@@ -28,7 +30,7 @@ pub struct UpgradeArgs {
     timeout: u64,
     /// Replaces one mount, NBD server or device server of this host with the installed executable, while it serves.
     #[arg(long, value_name = "PID", conflicts_with_all = ["finalize", "rolling", "helper"])]
-    #[arg(add = Mark::Changes(Api::Lacks("it names a process of this host")))]
+    #[arg(add = Mark::Changes(Api::Lacks("it names a process of this host"), Destroys::Nothing))]
     hand_over: Option<u32>,
     /// Lets --hand-over close the NBD connections that use TLS. Their clients must reconnect.
     #[arg(long, requires = "hand_over")]

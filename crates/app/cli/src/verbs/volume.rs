@@ -13,12 +13,13 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
 use crate::units::VolumeSize;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::trash::Plan;
+use cairn_admin::{Code, destruction};
 use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_client::LocalClient;
-use cairn_command::facts::{Facts, Mark, file_is_dash, file_is_stdout};
+use cairn_command::facts::{Destroys, Facts, Mark, file_is_dash, file_is_stdout};
 use cairn_command::lists;
 use cairn_export::Cluster;
 use cairn_layers::admin::Target;
@@ -33,7 +34,7 @@ use settings::NewVolumeArgs;
 pub enum VolumeVerb {
     /// Creates a thin-provisioned volume: it uses space only as it is written.
     #[command(override_usage = "cairn volume create [OPTIONS] [NAME] <SIZE>")]
-    #[command(add = Facts::changes("POST /volumes").for_operators())]
+    #[command(add = Facts::changes("POST /volumes", Destroys::Nothing).for_operators())]
     Create {
         /// Name of the volume. Without one it is listed under its global id.
         name: String,
@@ -75,7 +76,7 @@ pub enum VolumeVerb {
         brief: bool,
     },
     /// Grows or shrinks a volume.
-    #[command(add = Facts::changes("POST /volumes/{volume}/resize").for_operators())]
+    #[command(add = Facts::changes("POST /volumes/{volume}/resize", Destroys::Named).for_operators())]
     Resize {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -94,7 +95,7 @@ pub enum VolumeVerb {
         wait: bool,
     },
     /// Changes the placement, limits or tags of a volume, also while it is in use. Data moves in the background.
-    #[command(add = Facts::changes("PATCH /volumes/{volume}").for_operators())]
+    #[command(add = Facts::changes("PATCH /volumes/{volume}", Destroys::Nothing).for_operators())]
     Set {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -108,7 +109,7 @@ pub enum VolumeVerb {
         pairs: Vec<String>,
     },
     /// Deletes a volume and its data, or moves it to the trash.
-    #[command(add = Facts::changes("DELETE /volumes/{volume}").for_operators())]
+    #[command(add = Facts::changes("DELETE /volumes/{volume}", Destroys::Named).for_operators())]
     Delete {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -127,7 +128,7 @@ pub enum VolumeVerb {
     #[command(add = Facts::READS.for_viewers())]
     Trash,
     /// Brings a volume back from the trash, with its snapshots, tags and settings.
-    #[command(add = Facts::changes("POST /trash/{volume}/restore").for_operators())]
+    #[command(add = Facts::changes("POST /trash/{volume}/restore", Destroys::Nothing).for_operators())]
     Restore {
         /// The name that the volume had, or its id.
         name: String,
@@ -135,7 +136,7 @@ pub enum VolumeVerb {
         new_name: Option<String>,
     },
     /// Deletes volumes of the trash and their snapshots for good, before their time is up.
-    #[command(add = Facts::changes("DELETE /trash/{volume}").for_operators())]
+    #[command(add = Facts::changes("DELETE /trash/{volume}", Destroys::Named).for_operators())]
     Purge {
         /// The names that the volumes had, or their ids.
         #[arg(required_unless_present = "all", value_name = "NAME")]
@@ -148,7 +149,7 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Renames a volume.
-    #[command(add = Facts::changes("PATCH /volumes/{volume}").for_operators())]
+    #[command(add = Facts::changes("PATCH /volumes/{volume}", Destroys::Nothing).for_operators())]
     Rename {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -157,7 +158,7 @@ pub enum VolumeVerb {
         new_name: String,
     },
     /// Creates a volume with the content of a snapshot. Nothing is copied.
-    #[command(add = Facts::changes("POST /volumes").for_operators())]
+    #[command(add = Facts::changes("POST /volumes", Destroys::Nothing).for_operators())]
     Clone {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -169,7 +170,7 @@ pub enum VolumeVerb {
         settings: NewVolumeArgs,
     },
     /// Returns a volume that is not in use to one of its snapshots. All snapshots are kept.
-    #[command(add = Facts::changes("POST /volumes/{volume}/rollback").for_operators())]
+    #[command(add = Facts::changes("POST /volumes/{volume}/rollback", Destroys::Named).for_operators())]
     Rollback {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -185,7 +186,7 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Makes a clone independent of its origin, and frees what deleted snapshots have left. An agent does the work.
-    #[command(add = Facts::changes("POST /volumes/{volume}/flatten").for_operators())]
+    #[command(add = Facts::changes("POST /volumes/{volume}/flatten", Destroys::Nothing).for_operators())]
     Flatten {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -195,7 +196,7 @@ pub enum VolumeVerb {
         no_wait: bool,
     },
     /// Erasure-codes what a volume with an encoding holds now, and frees overwritten data. An agent does the work.
-    #[command(add = Facts::changes("POST /volumes/{volume}/seal").for_operators())]
+    #[command(add = Facts::changes("POST /volumes/{volume}/seal", Destroys::Nothing).for_operators())]
     Seal {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
@@ -205,10 +206,10 @@ pub enum VolumeVerb {
         wait: bool,
     },
     /// Creates a volume from a raw or qcow2 image. Zeros take no space.
-    #[command(add = Facts::changes("POST /volume-imports"))]
+    #[command(add = Facts::changes("POST /volume-imports", Destroys::Nothing))]
     Import(images::ImportArgs),
     /// Writes a volume or a snapshot to a raw or qcow2 image. Zeros become holes.
-    #[command(add = Facts::changes("GET /volumes/{volume}/export")
+    #[command(add = Facts::changes("GET /volumes/{volume}/export", Destroys::Named)
         .data_if(|it| file_is_dash(it) || file_is_stdout(it)))]
     Export(images::ExportArgs),
     /// Commands for local block devices.
@@ -218,7 +219,7 @@ pub enum VolumeVerb {
     #[command(add = Facts::READS.for_operators())]
     LibvirtXml(libvirt::DiskArgs),
     /// Moves a volume to another cluster, with its snapshots and its global id, also while it is in use.
-    #[command(add = Facts::changes("POST /moves").for_operators())]
+    #[command(add = Facts::changes("POST /moves", Destroys::Nothing).for_operators())]
     Move(super::clusters::moves::MoveArgs),
     /// Lists the moves out of this cluster.
     #[command(add = Facts::READS.for_viewers())]
@@ -229,8 +230,8 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
     // What was typed wrong is reported before the cluster is asked.
     let (change, create) = match verb {
         VolumeVerb::Set { pairs, .. } => (settings::parse(pairs)?, None),
-        VolumeVerb::Create { name, size, settings, .. } => (settings.change(), Some(name_and_size(name, *size)?)),
-        VolumeVerb::Clone { settings, .. } => (settings.change(), None),
+        VolumeVerb::Create { name, size, settings, .. } => (settings.change()?, Some(name_and_size(name, *size)?)),
+        VolumeVerb::Clone { settings, .. } => (settings.change()?, None),
         _ => Default::default(),
     };
     match verb {
@@ -408,14 +409,11 @@ fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Resu
     let new = format_size(size);
     let plan = volumes::shrink_plan(info, size);
     if !shrink {
-        bail!("this would shrink {plan}; add --shrink to do that, or write +SIZE to grow the volume by SIZE");
+        let choices = "add --shrink to do that, or write +SIZE to grow the volume by SIZE";
+        return Err(crate::exit::coded(Code::Unconfirmed, format!("this would shrink {plan}; {choices}")));
     }
-    // For a script, `--shrink` is the confirmation.
-    match if yes { None } else { confirm::ask(&format!("Shrink {plan}?"))? } {
-        Some(true) => {}
-        Some(false) => bail!("the volume was not changed"),
-        None => eprintln!("shrinking volume {} from {old} to {new}", info.name),
-    }
+    confirm::on_terminal(yes, &format!("this shrinks {plan}"))?;
+    eprintln!("shrinking volume {} from {old} to {new}", info.name);
     Ok(())
 }
 
@@ -430,18 +428,9 @@ fn delete(context: &Context, name: &str, with_snapshots: bool, args: &trash::Tra
     if let Plan::Trash(seconds) = plan {
         return trash::put(context, &info, seconds, args, yes);
     }
-    if !yes {
-        let what = if snapshots.is_empty() {
-            "all its data".to_owned()
-        } else {
-            format!("its {} snapshot(s)", snapshots.len())
-        };
-        match confirm::ask(&format!("Delete volume {} ({}) and {what}?", info.name, format_size(info.size)))? {
-            Some(true) => {}
-            Some(false) => bail!("nothing was deleted"),
-            None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
-        }
-    }
+    let data = std::iter::once(format!("its data ({})", format_size(info.size)));
+    let names = snapshots.iter().map(|snapshot| format!("snapshot {}", snapshot.label.name));
+    confirm::require(yes, &destruction::loss(format!("deleting volume {}", info.name), data.chain(names)).to_string())?;
     context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?.into()))
 }
 
@@ -454,18 +443,8 @@ fn rollback(context: &Context, name: &str, yes: bool) -> Result<Report> {
     })?;
     let volume = &snapshot.volume_name;
     let name = &snapshot.label.name;
-    if !yes {
-        match confirm::ask(&format!(
-            "Roll volume {volume} back to {name} and lose what was written since its last snapshot?"
-        ))? {
-            Some(true) => {}
-            Some(false) => bail!("the volume was not changed"),
-            None => bail!(
-                "a rollback loses what was written to volume {volume} since its last snapshot; confirm with --yes, or \
-                 add --keep"
-            ),
-        }
-    }
+    let loss = format!("a rollback to {name} loses what was written to volume {volume} since its last snapshot");
+    confirm::require(yes, &format!("{loss}, unless you add --keep"))?;
     context.with_local(async |local| {
         volumes::rollback(local, &snapshot).await?;
         show::one(local, snapshot.volume, None).await

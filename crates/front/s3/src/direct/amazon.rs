@@ -5,8 +5,6 @@
 use super::{DirectError, Result, Rule, RuleTag};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// A lifecycle configuration as Amazon's tools write it.
 #[derive(Deserialize)]
@@ -135,8 +133,6 @@ fn only<T>(one: Option<T>, other: Option<T>) -> Result<Option<T>> {
 
 /// A date in ISO 8601. Without a time it is midnight, and without an offset it is in UTC.
 fn seconds(date: &str) -> Result<u64> {
-    let parse = |suffix: &str| OffsetDateTime::parse(&format!("{date}{suffix}"), &Rfc3339).ok();
-    let time = ["", "Z", "T00:00:00Z"].into_iter().find_map(parse);
-    let seconds = time.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
+    let seconds = cairn_types::Timestamp::parse(date).map(|time| time.as_secs());
     seconds.ok_or_else(|| DirectError::Invalid("write the date of a rule as in 2031-01-31T00:00:00Z".to_owned()))
 }

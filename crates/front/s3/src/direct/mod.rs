@@ -5,6 +5,7 @@
 
 mod amazon;
 mod archive;
+mod deletion;
 mod folder;
 mod link;
 mod objects;
@@ -27,6 +28,8 @@ pub use upload::{NewObject, StoredObject};
 use crate::call::{Call, Peer};
 use crate::error::Failure;
 use crate::signatures::Sender;
+use cairn_admin::Code;
+use cairn_admin::destruction::Loss;
 use cairn_objects::{Error, Objects};
 use hyper::{Request, StatusCode};
 use s3s::S3ErrorCode;
@@ -55,6 +58,33 @@ pub enum DirectError {
     /// A change may have taken effect.
     #[error("{0}")]
     Unavailable(String),
+    #[error("{0}")]
+    Unconfirmed(Loss),
+}
+
+impl From<&DirectError> for Code {
+    fn from(error: &DirectError) -> Self {
+        match error {
+            DirectError::NoGateway => Self::NoGateway,
+            DirectError::Exists => Self::Exists,
+            DirectError::Changed => Self::Changed,
+            DirectError::NotFound(_) => Self::NotFound,
+            DirectError::Invalid(_) | DirectError::Range => Self::Invalid,
+            DirectError::Refused(_) => Self::Refused,
+            DirectError::NoSpace(_) => Self::NoSpace,
+            DirectError::Unavailable(_) => Self::Unavailable,
+            DirectError::Unconfirmed(_) => Self::Unconfirmed,
+        }
+    }
+}
+
+impl From<cairn_admin::Error> for DirectError {
+    fn from(error: cairn_admin::Error) -> Self {
+        match error {
+            cairn_admin::Error::Unconfirmed(loss) => Self::Unconfirmed(loss),
+            other => Self::Refused(other.to_string()),
+        }
+    }
 }
 
 type Result<T = ()> = std::result::Result<T, DirectError>;

@@ -5,6 +5,7 @@ use super::{BucketAccess, Result, Rule};
 use crate::controls;
 use crate::documents::{self, POLICY};
 use crate::ops::buckets;
+use cairn_admin::destruction::Consent;
 use cairn_objects::model::Versioning;
 use s3s::dto::*;
 use serde::Serialize;
@@ -94,14 +95,19 @@ impl BucketAccess {
     }
 
     /// Replaces all lifecycle rules.
-    pub async fn set_lifecycle(&self, rules: &[Rule]) -> Result<Settings> {
+    pub async fn set_lifecycle(&self, rules: &[Rule], consent: Consent) -> Result<Settings> {
         let mut call = self.call().await?;
         let bucket = self.bucket.clone();
         if rules.is_empty() {
             let input = DeleteBucketLifecycleInput { bucket, ..Default::default() };
             buckets::delete_bucket_lifecycle(&mut call, input).await?;
         } else {
-            let rules = rules.iter().map(Rule::to_s3).collect::<Result<_>>()?;
+            let rules = rules.iter().map(Rule::to_s3).collect::<Result<Vec<_>>>()?;
+            if consent == Consent::Missing {
+                let present = call.addressed_bucket(&bucket).await?;
+                let due = crate::lifecycle::newly_due(&self.objects, &present, rules.clone()).await?;
+                consent.check(format!("applying these rules to bucket {bucket}"), due)?;
+            }
             let lifecycle_configuration = Some(BucketLifecycleConfiguration { rules });
             let input = PutBucketLifecycleConfigurationInput { bucket, lifecycle_configuration, ..Default::default() };
             buckets::put_bucket_lifecycle_configuration(&mut call, input).await?;

@@ -264,7 +264,7 @@ pub async fn put_bucket_policy(call: &mut Call, input: PutBucketPolicyInput) -> 
     }
     let users = call.view.users().await?;
     let checked =
-        Policy::parse(&input.policy).and_then(|policy| policy.check_names(&bucket.name, &users).map(|()| policy));
+        Policy::parse_new(&input.policy).and_then(|policy| policy.check_names(&bucket.name, &users).map(|()| policy));
     let policy = checked.map_err(|error| fail!(MalformedPolicy, "{error}"))?;
     let change = |it: &mut Bucket| {
         if policy.is_public() && controls::blocks(it, |block| block.block_public_policy) {

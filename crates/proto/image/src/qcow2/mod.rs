@@ -5,10 +5,12 @@ mod header;
 mod reader;
 #[cfg(test)]
 mod tests;
+mod trailer;
 mod writer;
 
 pub use header::Header;
 pub use reader::{Reader, Source};
+pub use trailer::check_nothing_follows;
 pub use writer::{CLUSTER_SIZE, ClusterCount, DISK_SIZE_MAX, Layout, Writer};
 
 pub(crate) const MAGIC: &[u8] = b"QFI\xfb";

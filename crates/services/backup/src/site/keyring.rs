@@ -31,10 +31,7 @@ impl Keyring {
     }
 
     fn open(&self, key: &WrappedKey) -> Option<(&SecretSource, MasterKey)> {
-        let (id, wrapped) = key.parts().ok()?;
-        self.secrets
-            .iter()
-            .find_map(|(source, secret)| Some((source, MasterKey::from_wrapped(&wrapped, secret, &id.0)?)))
+        self.secrets.iter().find_map(|(source, secret)| Some((source, key.unwrap_with(secret)?)))
     }
 
     pub async fn master_key(&self, storage: &Storage, id: &str) -> crate::Result<MasterKey> {

@@ -1,6 +1,7 @@
 //! Asynchronous replication and disaster recovery, as operators use them. The bridge does the work.
 
 mod groups;
+mod history;
 mod records;
 mod recovery;
 mod retention;
@@ -8,6 +9,7 @@ mod splits;
 
 pub use cairn_peer::recovery::{Failback, Failover, LastTest, Schedule, Switched, TransferProgress};
 pub use groups::{GroupDetails, GroupDisk, GroupPoint, ProtectedGroup, group, groups};
+pub use history::set;
 pub(crate) use records::{
     OUTGOING, Origin, Outgoing, RULES, Rule, TRANSFERS, outgoing, outgoing_key, test_key, transfer_key,
 };

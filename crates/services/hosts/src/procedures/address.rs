@@ -89,7 +89,7 @@ fn refuse_clone(name: &str, old: SocketAddr) -> Result<()> {
 
 /// The new text of a file, if it names an old address.
 fn rewritten(path: &Path, moves: &Moves) -> Option<String> {
-    let old = cairn_types::text::decode(&std::fs::read(path).ok()?).ok()?;
+    let old = cairn_types::text::read_file(path).ok()?;
     Some(moves.rewrite(&old)).filter(|new| *new != old)
 }
 

@@ -114,13 +114,17 @@ impl<F: FnOnce() -> Pending, Pending: Future<Output: IntoResponse> + Send + 'sta
     }
 }
 
-/// `utoipa_axum::routes!`, with each handler shadowed by its [`Endpoint`].
+/// `utoipa_axum::routes!`, with each handler shadowed by its [`Endpoint`]. Each says what it
+/// [destroys](cairn_admin::destruction::Destroys), as in `routes!(get_volume = Nothing, delete_volume = Named)`.
 macro_rules! routes {
-    ($($handler:ident),+ $(,)?) => {{
+    ($($handler:ident = $destroys:ident),+ $(,)?) => {{
         $(let $handler = $crate::http::endpoint::Endpoint(|request, app| {
             $crate::http::endpoint::Operation::call($handler, request, app)
         });)+
-        utoipa_axum::routes!($($handler),+)
+        let mut routes = utoipa_axum::routes!($($handler),+);
+        let answers = [$((stringify!($handler), cairn_admin::destruction::Destroys::$destroys)),+];
+        $crate::http::consent::declare(&mut routes.1, &answers);
+        routes
     }};
 }
 pub(crate) use routes;

@@ -2,14 +2,19 @@
 
 use super::problem::Problem;
 use crate::App;
+use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::{Caller, Role};
+use cairn_types::UniqueFields;
+use mime::Mime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use std::marker::PhantomData;
 
 /// A JSON body, of a request or of a response.
 pub struct Json<T>(pub T);
@@ -31,20 +36,49 @@ impl<T: DeserializeOwned> FromRequest<App> for Json<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, app: &App) -> Result<Self, Problem> {
-        let axum::Json(value) = axum::Json::from_request(request, app).await.map_err(problem_of_body)?;
+        let text = json_text(request, app).await?;
+        let axum::Json(value) = axum::Json::from_bytes(text.as_bytes()).map_err(invalid)?;
         Ok(Self(value))
     }
 }
 
-fn problem_of_body(rejection: JsonRejection) -> Problem {
-    match rejection {
-        JsonRejection::MissingJsonContentType(_) => Problem::new(
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "unsupported_media_type",
-            "send the body with `Content-Type: application/json`",
-        ),
-        rejection => Problem::invalid(rejection.body_text()),
+/// The fields of a `T` that a request names.
+pub struct Change<T>(Map<String, Value>, PhantomData<fn(T) -> T>);
+
+impl<T> FromRequest<App> for Change<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, app: &App) -> Result<Self, Problem> {
+        Ok(Self(Json::from_request(request, app).await?.0, PhantomData))
     }
+}
+
+impl<T: Serialize + DeserializeOwned> Change<T> {
+    /// `old` with these fields. One that is null returns to its default.
+    pub fn over(&self, old: &T) -> cairn_admin::Result<T> {
+        let Value::Object(mut fields) = json!(old) else { unreachable!("the body of a request is an object") };
+        fields.extend(self.0.clone());
+        fields.retain(|_, value| !value.is_null());
+        let new = axum::Json::from_bytes(Value::Object(fields).to_string().as_bytes());
+        new.map(|new| new.0).map_err(|rejection| cairn_admin::Error::Invalid(rejection.body_text()))
+    }
+}
+
+/// A body as its editor has saved it, in which no field is repeated.
+async fn json_text(request: Request, app: &App) -> Result<String, Problem> {
+    let kind = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.parse().ok());
+    let is_json = |kind: Mime| kind.type_() == "application" && kind.suffix().unwrap_or(kind.subtype()) == "json";
+    if !kind.is_some_and(is_json) {
+        let detail = "send the body with `Content-Type: application/json`";
+        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", detail));
+    }
+    let bytes = Bytes::from_request(request, app).await.map_err(|rejection| Problem::invalid(rejection.body_text()))?;
+    let text = cairn_types::text::decode(&bytes).map_err(|error| Problem::invalid(format!("the body: {error}")))?;
+    axum::Json::<UniqueFields>::from_bytes(text.as_bytes()).map(|_| text).map_err(invalid)
+}
+
+fn invalid(rejection: JsonRejection) -> Problem {
+    Problem::invalid(rejection.body_text())
 }
 
 impl<T: Serialize> IntoResponse for Json<T> {

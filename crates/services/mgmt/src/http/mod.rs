@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub mod auth;
 pub(crate) mod checked;
+pub(crate) mod consent;
 pub mod cookie;
 pub(crate) mod document;
 pub(crate) mod endpoint;

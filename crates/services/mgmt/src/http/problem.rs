@@ -1,7 +1,9 @@
 //! Errors as `application/problem+json` (RFC 9457), each with a stable code.
 
+use super::consent::CONFIRM;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use cairn_admin::Code;
 use cairn_client::OpenError;
 use cairn_service::duty::{Cause, Failure};
 use cairn_types::ClientId;
@@ -29,6 +31,10 @@ pub struct Problem {
     /// The query parameter whose absence is the reason for the refusal, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     needs: Option<&'static str>,
+    /// With the code `unconfirmed`, what the request would destroy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    destroys: Vec<String>,
     #[serde(skip)]
     retry_after_seconds: Option<u32>,
     #[serde(skip)]
@@ -55,54 +61,79 @@ impl Problem {
             code,
             detail,
             needs: None,
+            destroys: Vec::new(),
             retry_after_seconds: None,
             is_partial: false,
         }
     }
 
+    /// A problem with a code that commands have too, and its usual status.
+    pub fn coded(code: Code, detail: impl Into<String>) -> Self {
+        use Code::*;
+        let status = match code {
+            Invalid => StatusCode::BAD_REQUEST,
+            Unauthenticated => StatusCode::UNAUTHORIZED,
+            Forbidden => StatusCode::FORBIDDEN,
+            NotFound => StatusCode::NOT_FOUND,
+            Exists | InUse | NoGateway | NoSpace | Refused | Unconfirmed | Conflict => StatusCode::CONFLICT,
+            Changed => StatusCode::PRECONDITION_FAILED,
+            Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self { retry_after_seconds: (code == Unavailable).then_some(1), ..Self::new(status, code.name(), detail) }
+    }
+
+    /// An error with its own code and text.
+    pub fn of<'a, E: ToString>(error: &'a E) -> Self
+    where
+        Code: From<&'a E>,
+    {
+        Self::coded(error.into(), error.to_string())
+    }
+
     /// 400: the request is malformed.
     pub fn invalid(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "invalid", detail)
+        Self::coded(Code::Invalid, detail)
     }
 
     /// 401: the credentials are missing or wrong.
     pub fn unauthenticated(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail)
+        Self::coded(Code::Unauthenticated, detail)
     }
 
     /// 403: the caller may not do this.
     pub fn forbidden(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::FORBIDDEN, "forbidden", detail)
+        Self::coded(Code::Forbidden, detail)
     }
 
     /// 404: the subject does not exist.
     pub fn not_found(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, "not_found", detail)
+        Self::coded(Code::NotFound, detail)
     }
 
     /// 409: the name is taken.
     pub fn exists(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::CONFLICT, "exists", detail)
+        Self::coded(Code::Exists, detail)
     }
 
     /// 409: the present state forbids it.
     pub fn refused(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::CONFLICT, "refused", detail)
+        Self::coded(Code::Refused, detail)
     }
 
     /// 412: the subject is no longer as the caller saw it.
     pub fn changed(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::PRECONDITION_FAILED, "changed", detail)
+        Self::coded(Code::Changed, detail)
     }
 
     /// 500: a fault of the server.
     pub fn internal(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
+        Self::coded(Code::Internal, detail)
     }
 
     /// 503: try again. A change may or may not have taken effect.
     pub fn unavailable(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", detail).retry_after(1)
+        Self::coded(Code::Unavailable, detail)
     }
 
     /// Names the query parameter that the request lacks.
@@ -125,7 +156,7 @@ impl Problem {
 
     /// The holder is named only by its id: its description may name volumes that the caller must not see.
     fn in_use(holder: ClientId) -> Self {
-        Self::new(StatusCode::CONFLICT, "in_use", format!("the volume is in use by {holder}"))
+        Self::coded(Code::InUse, format!("the volume is in use by {holder}"))
     }
 }
 
@@ -170,23 +201,11 @@ impl IntoResponse for Problem {
 
 impl From<MdsError> for Problem {
     fn from(error: MdsError) -> Self {
-        use MdsError::*;
-        let detail = error.to_string();
         match error {
-            NotFound(_) => Self::not_found(detail),
-            Exists(_) => Self::exists(detail),
-            Invalid(detail) => Self::invalid(detail),
-            Refused(detail) => Self::refused(detail),
-            Posix(_) | StaleEpoch { .. } | Packed(_) | Borrowed(_) => Self::refused(detail),
-            Held { holder, .. } => Self::in_use(holder),
-            NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
-            NotLeader { .. }
-            | Unavailable(_)
-            | Unknown
-            | SessionEnded(_)
-            | SessionRevoked(_)
-            | NotSent(_)
-            | Busy { .. } => Self::unavailable(detail),
+            MdsError::Invalid(detail) => Self::invalid(detail),
+            MdsError::Refused(detail) => Self::refused(detail),
+            MdsError::Held { holder, .. } => Self::in_use(holder),
+            _ => Self::of(&error),
         }
     }
 }
@@ -194,27 +213,19 @@ impl From<MdsError> for Problem {
 impl From<cairn_export::Error> for Problem {
     fn from(error: cairn_export::Error) -> Self {
         use cairn_export::Error::*;
-        let detail = error.to_string();
         match error {
             Mds(error) | Open(OpenError::Mds(error)) => error.into(),
             Open(OpenError::Held { holder, .. }) => Self::in_use(holder),
-            Open(OpenError::InUse(_)) => Self::new(StatusCode::CONFLICT, "in_use", detail),
-            Stale | Open(OpenError::Fenced(_)) => Self::new(StatusCode::CONFLICT, "conflict", detail),
-            Stream(_) => Self::invalid(detail),
-            Open(OpenError::Closed) | Block(_) | Io(_) | Failed(_) => Self::unavailable(detail),
+            _ => Self::of(&error),
         }
     }
 }
 
 impl From<cairn_service::Error> for Problem {
     fn from(error: cairn_service::Error) -> Self {
-        use cairn_service::Error::*;
-        let detail = error.to_string();
         match error {
-            Cluster(error) => error.into(),
-            Conflict { .. } => Self::new(StatusCode::CONFLICT, "conflict", detail),
-            Record { .. } => Self::internal(detail),
-            Stopped => Self::unavailable(detail),
+            cairn_service::Error::Cluster(error) => error.into(),
+            _ => Self::of(&error),
         }
     }
 }
@@ -224,14 +235,13 @@ impl From<cairn_admin::Error> for Problem {
         use cairn_admin::Error::*;
         match error {
             Service(error) => error.into(),
-            Invalid(detail) => Self::invalid(detail),
-            NotFound(detail) => Self::not_found(detail),
-            Exists(detail) => Self::exists(detail),
-            Refused(detail) => Self::refused(detail),
-            WouldSplit(_) => Self::refused(error.to_string()),
-            Forbidden(detail) => Self::forbidden(detail),
             InUse { holder, .. } => Self::in_use(holder),
             Partial(error) => Self::from(*error).partial(),
+            Unconfirmed(loss) => {
+                let problem = Self::coded(Code::Unconfirmed, format!("{loss}; confirm with ?{CONFIRM}=true"));
+                Self { destroys: loss.items, ..problem.needing(CONFIRM) }
+            }
+            _ => Self::of(&error),
         }
     }
 }

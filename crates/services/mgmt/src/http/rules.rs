@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// The name of the extension.
-const EXTENSION: &str = "x-cairn";
+pub(super) const EXTENSION: &str = "x-cairn";
 
 /// The rules by method and path.
 static DECLARED: LazyLock<BTreeMap<String, Rules>> = LazyLock::new(|| {

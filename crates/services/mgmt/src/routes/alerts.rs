@@ -108,16 +108,16 @@ fn figures(app: &App, full_at: Option<u64>) -> Option<Figures> {
 /// The routes below `/api/v1`.
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_alerts))
-        .routes(routes!(forget_alert))
-        .routes(routes!(list_alert_rules))
-        .routes(routes!(update_alert_rule))
-        .routes(routes!(list_silences, create_silence))
-        .routes(routes!(delete_silence))
-        .routes(routes!(list_channels, create_channel))
-        .routes(routes!(update_channel, delete_channel))
-        .routes(routes!(test_channel))
-        .routes(routes!(explain))
+        .routes(routes!(list_alerts = Nothing))
+        .routes(routes!(forget_alert = Nothing))
+        .routes(routes!(list_alert_rules = Nothing))
+        .routes(routes!(update_alert_rule = Nothing))
+        .routes(routes!(list_silences = Nothing, create_silence = Nothing))
+        .routes(routes!(delete_silence = Nothing))
+        .routes(routes!(list_channels = Nothing, create_channel = Nothing))
+        .routes(routes!(update_channel = Nothing, delete_channel = Nothing))
+        .routes(routes!(test_channel = Nothing))
+        .routes(routes!(explain = Nothing))
 }
 
 /// Lists the active alerts, the most severe first.

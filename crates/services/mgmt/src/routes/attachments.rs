@@ -4,7 +4,9 @@ use crate::prelude::*;
 use cairn_admin::attachments::{self, AttachOptions, Attachment, AttachmentKind};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_attachments, attach_volume)).routes(routes!(detach_volume))
+    OpenApiRouter::new()
+        .routes(routes!(list_attachments = Nothing, attach_volume = Nothing))
+        .routes(routes!(detach_volume = Nothing))
 }
 
 /// A volume to attach.

@@ -19,7 +19,7 @@ use cairn_backup::requests::NewRestore;
 type Listed = cairn_admin::Result<(Vec<BackupEntry>, Option<String>)>;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_backup_entries))
+    OpenApiRouter::new().routes(routes!(list_backup_entries = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

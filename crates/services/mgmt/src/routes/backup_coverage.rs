@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_backup_coverage))
-        .routes(routes!(list_configuration_backups, create_configuration_backup))
+        .routes(routes!(list_backup_coverage = Nothing))
+        .routes(routes!(list_configuration_backups = Nothing, create_configuration_backup = Nothing))
 }
 
 /// Lists the configuration and each volume, directory and bucket, with what backs it up.

@@ -5,6 +5,7 @@ use super::jobs::QueuedJobs;
 use crate::prelude::*;
 use cairn_backup::catalog::{self, Backup};
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
+use cairn_backup::policy_losses;
 use cairn_backup::probes::{self, TargetCheck};
 use cairn_backup::protection;
 use cairn_backup::requests::{self, Deletion, NewBackup, NewRestore, NewVerification, Restoring};
@@ -15,18 +16,18 @@ type Accepted = ApiResult<(StatusCode, Json<QueuedJobs>)>;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_backup_targets, add_backup_target))
-        .routes(routes!(replace_backup_target, remove_backup_target))
-        .routes(routes!(list_backups, create_backups))
-        .routes(routes!(get_backup, delete_backup))
-        .routes(routes!(check_backup_target))
-        .routes(routes!(protect_backup, unprotect_backup))
-        .routes(routes!(verify_backup))
-        .routes(routes!(verify_backups))
-        .routes(routes!(restore_backups))
-        .routes(routes!(list_backup_policies, create_backup_policy))
-        .routes(routes!(replace_backup_policy, delete_backup_policy))
-        .routes(routes!(run_backup_policy))
+        .routes(routes!(list_backup_targets = Nothing, add_backup_target = Nothing))
+        .routes(routes!(replace_backup_target = Nothing, remove_backup_target = Nothing))
+        .routes(routes!(list_backups = Nothing, create_backups = Nothing))
+        .routes(routes!(get_backup = Nothing, delete_backup = Named))
+        .routes(routes!(check_backup_target = Nothing))
+        .routes(routes!(protect_backup = Nothing, unprotect_backup = Nothing))
+        .routes(routes!(verify_backup = Nothing))
+        .routes(routes!(verify_backups = Nothing))
+        .routes(routes!(restore_backups = Named))
+        .routes(routes!(list_backup_policies = Nothing, create_backup_policy = More))
+        .routes(routes!(replace_backup_policy = More, delete_backup_policy = Nothing))
+        .routes(routes!(run_backup_policy = Named))
 }
 
 /// Lists the backup targets.
@@ -52,7 +53,7 @@ async fn add_backup_target(
     Ok((StatusCode::CREATED, Json(app.run(async move |local| targets::add(&local, new).await).await?)))
 }
 
-/// Replaces the settings of a target.
+/// Changes the named settings of a target.
 #[utoipa::path(put, path = "/backup-targets/{name}", tag = "backups", params(("name" = String, Path)),
     request_body = BackupTarget, responses((status = 200, body = BackupTarget)),
     extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit encryption_key name")))))]
@@ -60,8 +61,9 @@ async fn replace_backup_target(
     _: Admin,
     app: App,
     Path(name): Path<String>,
-    Json(new): Json<BackupTarget>,
+    change: Change<BackupTarget>,
 ) -> ApiResult<Json<BackupTarget>> {
+    let new = change.over(&targets::get(&app.store, Some(&name)).await?)?;
     app.run(async move |local| targets::update(&local, &name, new).await).await.map(Json)
 }
 
@@ -231,10 +233,11 @@ async fn list_backup_policies(
 async fn create_backup_policy(
     _: Admin,
     app: App,
+    Confirm(consent): Confirm,
     Json(new): Json<BackupPolicy>,
 ) -> ApiResult<(StatusCode, Json<BackupPolicyInfo>)> {
     let create = async move |local: cairn_admin::Local| {
-        let impact = policies::impact(&local, &new, false).await?;
+        let impact = policy_losses::check_change(&local, None, &new, consent).await?;
         policies::create(&local, new).await.map(|info| BackupPolicyInfo { impact, ..info })
     };
     Ok((StatusCode::CREATED, Json(app.run(create).await?)))
@@ -247,7 +250,7 @@ struct DryRun {
     dry_run: Option<bool>,
 }
 
-/// Replaces the settings of a backup policy. A shorter retention applies to a volume after its next backup.
+/// Changes the named settings of a backup policy. A shorter retention applies to a volume after its next backup.
 #[utoipa::path(put, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path), DryRun),
     request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.dry_run("dry_run")
@@ -258,13 +261,18 @@ async fn replace_backup_policy(
     app: App,
     Path(name): Path<String>,
     Query(query): Query<DryRun>,
-    Json(new): Json<BackupPolicy>,
+    Confirm(consent): Confirm,
+    change: Change<BackupPolicy>,
 ) -> ApiResult<Json<BackupPolicyInfo>> {
     let old = policies::get(&app.store, &name).await?;
+    let new = change.over(&old.policy)?;
     let is_dry_run = query.dry_run == Some(true);
     let replace = async move |local: cairn_admin::Local| {
-        let impact = policies::impact(&local, &new, is_dry_run).await?;
-        let info = if is_dry_run { old } else { policies::update(&local, &name, new).await? };
+        if is_dry_run {
+            return Ok(BackupPolicyInfo { impact: policies::impact(&local, &new, true).await?, ..old });
+        }
+        let impact = policy_losses::check_change(&local, Some(&old.policy), &new, consent).await?;
+        let info = policies::update(&local, &name, new).await?;
         Ok::<_, cairn_admin::Error>(BackupPolicyInfo { impact, ..info })
     };
     app.run(replace).await.map(Json)

@@ -29,7 +29,7 @@ pub async fn run(app: App) {
 }
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_monthly_usage)).routes(routes!(download_monthly_usage))
+    OpenApiRouter::new().routes(routes!(get_monthly_usage = Nothing)).routes(routes!(download_monthly_usage = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

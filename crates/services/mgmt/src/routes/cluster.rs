@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_cluster))
-        .routes(routes!(list_hosts))
-        .routes(routes!(add_metadata_server, list_metadata_servers))
-        .routes(routes!(remove_metadata_server))
-        .routes(routes!(list_clients))
-        .routes(routes!(revoke_client))
+        .routes(routes!(get_cluster = Nothing))
+        .routes(routes!(list_hosts = Nothing))
+        .routes(routes!(add_metadata_server = Nothing, list_metadata_servers = Nothing))
+        .routes(routes!(remove_metadata_server = Nothing))
+        .routes(routes!(list_clients = Nothing))
+        .routes(routes!(revoke_client = Nothing))
 }
 
 /// The summary of the cluster.

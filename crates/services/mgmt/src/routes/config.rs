@@ -5,7 +5,7 @@ use cairn_admin::config::{self, Parameter};
 use std::collections::BTreeMap;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_config, update_config))
+    OpenApiRouter::new().routes(routes!(list_config = Nothing, update_config = More))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -32,8 +32,13 @@ async fn list_config(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiR
 #[utoipa::path(patch, path = "/config", tag = "config", request_body = ConfigUpdate,
     responses((status = 200, body = Page<Parameter>)),
     extensions(("x-cairn" = json!(Rules::NONE.records("values")))))]
-async fn update_config(_: Admin, app: App, Json(update): Json<ConfigUpdate>) -> ApiResult<Json<Page<Parameter>>> {
+async fn update_config(
+    _: Admin,
+    app: App,
+    Confirm(consent): Confirm,
+    Json(update): Json<ConfigUpdate>,
+) -> ApiResult<Json<Page<Parameter>>> {
     let pairs = update.values.into_iter().map(|(key, value)| (key, value.to_string())).collect();
-    app.run(async move |local| config::set(&local.client, pairs).await).await?;
+    app.run(async move |local| config::change(&local.client, pairs, consent).await).await?;
     current(&app, &PageQuery::default()).await
 }

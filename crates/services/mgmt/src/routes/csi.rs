@@ -3,7 +3,7 @@
 use crate::prelude::*;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(unpublish_csi_volume))
+    OpenApiRouter::new().routes(routes!(unpublish_csi_volume = Nothing))
 }
 
 /// Takes a volume from its Kubernetes nodes and fences them, when Kubernetes is gone and cannot do that.

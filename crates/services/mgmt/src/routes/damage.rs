@@ -6,7 +6,10 @@ use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
 use cairn_admin::{Error, Local};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_damage)).routes(routes!(accept_older)).routes(routes!(reset_header))
+    OpenApiRouter::new()
+        .routes(routes!(list_damage = Nothing))
+        .routes(routes!(accept_older = Named))
+        .routes(routes!(reset_header = Named))
 }
 
 #[derive(Deserialize, IntoParams)]

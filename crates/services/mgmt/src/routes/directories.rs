@@ -5,11 +5,11 @@ use cairn_admin::directories::{self, Directory, NewDirectory, RemovedTree};
 use cairn_admin::quotas::{self, Quota, QuotaChange};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_quotas)).routes(routes!(
-        get_directory,
-        create_directory,
-        update_directory,
-        delete_directory
+    OpenApiRouter::new().routes(routes!(list_quotas = Nothing)).routes(routes!(
+        get_directory = Nothing,
+        create_directory = Nothing,
+        update_directory = Nothing,
+        delete_directory = Named
     ))
 }
 

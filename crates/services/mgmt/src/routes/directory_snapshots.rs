@@ -11,10 +11,10 @@ use cairn_admin::directory_snapshots::{
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_directory_snapshots, create_directory_snapshot))
-        .routes(routes!(get_directory_snapshot, delete_directory_snapshot))
-        .routes(routes!(list_directory_snapshot_files))
-        .routes(routes!(restore_from_directory_snapshot))
+        .routes(routes!(list_directory_snapshots = Nothing, create_directory_snapshot = Nothing))
+        .routes(routes!(get_directory_snapshot = Nothing, delete_directory_snapshot = Named))
+        .routes(routes!(list_directory_snapshot_files = Nothing))
+        .routes(routes!(restore_from_directory_snapshot = Named))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_hardware::health::{self, Drive};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_drives))
+    OpenApiRouter::new().routes(routes!(list_drives = Nothing))
 }
 
 /// Lists the physical drives that the hosts have reported, with their SMART health.

@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_admin::duties::{self, Duty};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_duties))
+    OpenApiRouter::new().routes(routes!(list_duties = Nothing))
 }
 
 /// Lists the background work of each agent, management service and bridge, with its state and its last error.

@@ -7,7 +7,7 @@ use cairn_admin::events::{self, Event};
 use cairn_wire::mds::{ClusterEvent, Severity};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_events))
+    OpenApiRouter::new().routes(routes!(list_events = Nothing))
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]

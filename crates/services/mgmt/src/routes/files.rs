@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_files))
-        .routes(routes!(get_file_attributes, set_file_attributes))
-        .routes(routes!(clone_file))
+        .routes(routes!(list_files = Nothing))
+        .routes(routes!(get_file_attributes = Nothing, set_file_attributes = Nothing))
+        .routes(routes!(clone_file = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -11,18 +11,18 @@ const DRAIN_SECONDS_DEFAULT: u64 = 1800;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_ha))
-        .routes(routes!(set_ha_config))
-        .routes(routes!(add_ha_resource))
-        .routes(routes!(remove_ha_resource))
-        .routes(routes!(start_ha_resource))
-        .routes(routes!(stop_ha_resource))
-        .routes(routes!(move_ha_resource))
-        .routes(routes!(remove_ha_node))
-        .routes(routes!(plan_drain, drain_node))
-        .routes(routes!(resume_node))
-        .routes(routes!(get_ha_peers))
-        .routes(routes!(accept_ha_peer, revoke_ha_peer))
+        .routes(routes!(get_ha = Nothing))
+        .routes(routes!(set_ha_config = Nothing))
+        .routes(routes!(add_ha_resource = Nothing))
+        .routes(routes!(remove_ha_resource = Nothing))
+        .routes(routes!(start_ha_resource = Nothing))
+        .routes(routes!(stop_ha_resource = Nothing))
+        .routes(routes!(move_ha_resource = Nothing))
+        .routes(routes!(remove_ha_node = Nothing))
+        .routes(routes!(plan_drain = Nothing, drain_node = Nothing))
+        .routes(routes!(resume_node = Nothing))
+        .routes(routes!(get_ha_peers = Nothing))
+        .routes(routes!(accept_ha_peer = Nothing, revoke_ha_peer = Nothing))
 }
 
 /// The numbers of nodes, groups, strays and links in each state, for Prometheus.

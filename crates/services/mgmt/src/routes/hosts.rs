@@ -8,14 +8,14 @@ use cairn_hosts::removal;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_agents))
-        .routes(routes!(remove_host))
-        .routes(routes!(list_unused_drives))
-        .routes(routes!(plan_disk))
-        .routes(routes!(add_disk))
-        .routes(routes!(plan_host_address))
-        .routes(routes!(set_host_address))
-        .routes(routes!(set_ha_node))
+        .routes(routes!(list_agents = Nothing))
+        .routes(routes!(remove_host = Named))
+        .routes(routes!(list_unused_drives = Nothing))
+        .routes(routes!(plan_disk = Nothing))
+        .routes(routes!(add_disk = Named))
+        .routes(routes!(plan_host_address = Nothing))
+        .routes(routes!(set_host_address = Nothing))
+        .routes(routes!(set_ha_node = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -31,7 +31,10 @@ const OCTET_STREAM: &str = "application/octet-stream";
 static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(import_volume)).routes(routes!(import_snapshot)).routes(routes!(export_volume))
+    OpenApiRouter::new()
+        .routes(routes!(import_volume = Nothing))
+        .routes(routes!(import_snapshot = Named))
+        .routes(routes!(export_volume = Nothing))
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]
@@ -65,6 +68,8 @@ struct ImportQuery {
     /// Format of the image. By default it is detected.
     #[param(inline)]
     format: Option<ImageFormat>,
+    /// Imports it although it cannot be a whole disk by its length or its partition table.
+    force: Option<bool>,
     /// Only checks the request and the header of the image, for which its first 512 bytes suffice.
     dry_run: Option<bool>,
     /// Encrypts the volume with this key, or with `none` does not. The default is the key of the root directory.
@@ -144,7 +149,14 @@ impl ImportQuery {
         };
         let change = VolumeChange { settings: new.settings()?, template: new.template, tags };
         let format = self.format.map(Format::from);
-        Ok(Import { name: new.name, format, named_format: None, key: new.encryption_key, change })
+        Ok(Import {
+            name: new.name,
+            format,
+            named_format: None,
+            is_forced: self.force == Some(true),
+            key: new.encryption_key,
+            change,
+        })
     }
 }
 
@@ -159,7 +171,9 @@ impl From<ImageTransferError> for Problem {
             ImageTransferError::Read(error) if error.kind() == ErrorKind::ConnectionAborted => {
                 Self::unavailable(detail)
             }
-            ImageTransferError::Image(_) | ImageTransferError::Read(_) => Self::invalid(detail),
+            ImageTransferError::Image(_) | ImageTransferError::Read(_) | ImageTransferError::InUse(_) => {
+                Self::invalid(detail)
+            }
             ImageTransferError::Write(_) | ImageTransferError::Interrupted => Self::unavailable(detail),
         }
     }

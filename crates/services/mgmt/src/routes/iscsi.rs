@@ -20,16 +20,16 @@ pub async fn run(_: App) {}
 /// The routes below `/api/v1`.
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_iscsi_gateways))
-        .routes(routes!(delete_iscsi_gateway))
-        .routes(routes!(list_iscsi_targets, create_iscsi_target))
-        .routes(routes!(get_iscsi_target, update_iscsi_target, delete_iscsi_target))
-        .routes(routes!(start_iscsi_target))
-        .routes(routes!(stop_iscsi_target))
-        .routes(routes!(list_iscsi_luns, create_iscsi_lun))
-        .routes(routes!(grow_iscsi_lun, delete_iscsi_lun))
-        .routes(routes!(list_iscsi_accounts, create_iscsi_account))
-        .routes(routes!(update_iscsi_account, delete_iscsi_account))
+        .routes(routes!(list_iscsi_gateways = Nothing))
+        .routes(routes!(delete_iscsi_gateway = Nothing))
+        .routes(routes!(list_iscsi_targets = Nothing, create_iscsi_target = Nothing))
+        .routes(routes!(get_iscsi_target = Nothing, update_iscsi_target = Nothing, delete_iscsi_target = Nothing))
+        .routes(routes!(start_iscsi_target = Nothing))
+        .routes(routes!(stop_iscsi_target = Nothing))
+        .routes(routes!(list_iscsi_luns = Nothing, create_iscsi_lun = Nothing))
+        .routes(routes!(grow_iscsi_lun = Nothing, delete_iscsi_lun = Nothing))
+        .routes(routes!(list_iscsi_accounts = Nothing, create_iscsi_account = Nothing))
+        .routes(routes!(update_iscsi_account = Nothing, delete_iscsi_account = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

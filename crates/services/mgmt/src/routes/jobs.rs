@@ -12,10 +12,10 @@ use cairn_wire::mds::jobs::JobInfo;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_jobs))
-        .routes(routes!(get_job))
-        .routes(routes!(cancel_job))
-        .routes(routes!(retry_job))
+        .routes(routes!(list_jobs = Nothing))
+        .routes(routes!(get_job = Nothing))
+        .routes(routes!(cancel_job = Nothing))
+        .routes(routes!(retry_job = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

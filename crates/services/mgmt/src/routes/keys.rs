@@ -14,10 +14,10 @@ const FILES_MAX: usize = 256;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_encryption_keys, import_encryption_key))
-        .routes(routes!(create_encryption_key, delete_encryption_key))
-        .routes(routes!(rotate_encryption_key))
-        .routes(routes!(wrap_secrets, unwrap_secrets))
+        .routes(routes!(list_encryption_keys = Nothing, import_encryption_key = Nothing))
+        .routes(routes!(create_encryption_key = Nothing, delete_encryption_key = Named))
+        .routes(routes!(rotate_encryption_key = Nothing))
+        .routes(routes!(wrap_secrets = Nothing, unwrap_secrets = Nothing))
 }
 
 /// Lists the keys of encryption at rest. A tag-limited token sees those that it was given. Only admins get `used_by`.

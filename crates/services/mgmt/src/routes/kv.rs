@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_admin::kv;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_kv, put_kv, delete_kv))
+    OpenApiRouter::new().routes(routes!(get_kv = Nothing, put_kv = Named, delete_kv = Named))
 }
 
 #[derive(Deserialize, IntoParams)]

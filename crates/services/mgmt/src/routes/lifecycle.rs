@@ -11,11 +11,11 @@ const UPGRADE_SECONDS_DEFAULT: u64 = 600;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(stop_cluster))
-        .routes(routes!(start_cluster))
-        .routes(routes!(begin_rolling_upgrade))
-        .routes(routes!(plan_rolling_upgrade))
-        .routes(routes!(get_maintenance))
+        .routes(routes!(stop_cluster = Nothing))
+        .routes(routes!(start_cluster = Nothing))
+        .routes(routes!(begin_rolling_upgrade = Nothing))
+        .routes(routes!(plan_rolling_upgrade = Nothing))
+        .routes(routes!(get_maintenance = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]

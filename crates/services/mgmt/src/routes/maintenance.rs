@@ -32,10 +32,10 @@ static DOWNLOADS: Semaphore = Semaphore::const_new(DOWNLOADS_MAX);
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_upgrade))
-        .routes(routes!(finalize_upgrade))
-        .routes(routes!(download_support_bundle))
-        .routes(routes!(download_metadata_backup))
+        .routes(routes!(get_upgrade = Nothing))
+        .routes(routes!(finalize_upgrade = Nothing))
+        .routes(routes!(download_support_bundle = Nothing))
+        .routes(routes!(download_metadata_backup = Nothing))
 }
 
 /// The bytes of a file.

@@ -148,10 +148,10 @@ fn describe(item: &mut Item, volume: &CachedVolume) {
 /// The routes below /api/v1.
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_current_metrics))
-        .routes(routes!(stream_metrics))
-        .routes(routes!(get_metric_history))
-        .routes(routes!(get_forecast))
+        .routes(routes!(get_current_metrics = Nothing))
+        .routes(routes!(stream_metrics = Nothing))
+        .routes(routes!(get_metric_history = Nothing))
+        .routes(routes!(get_forecast = Nothing))
 }
 
 /// The route for Prometheus.

@@ -8,14 +8,14 @@ use cairn_bridge::mirror::{self, Mirror, NewMirror, Switch, VerifyMirror};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_mirrors, create_mirror))
-        .routes(routes!(delete_mirror))
-        .routes(routes!(switch_mirror_over))
-        .routes(routes!(force_mirror))
-        .routes(routes!(verify_mirror))
-        .routes(routes!(get_manager, register_with_manager, unregister_from_manager))
-        .routes(routes!(set_witness))
-        .routes(routes!(list_witness_events))
+        .routes(routes!(list_mirrors = Nothing, create_mirror = Nothing))
+        .routes(routes!(delete_mirror = Nothing))
+        .routes(routes!(switch_mirror_over = Nothing))
+        .routes(routes!(force_mirror = Named))
+        .routes(routes!(verify_mirror = Nothing))
+        .routes(routes!(get_manager = Nothing, register_with_manager = Nothing, unregister_from_manager = Nothing))
+        .routes(routes!(set_witness = Nothing))
+        .routes(routes!(list_witness_events = Nothing))
 }
 
 /// Lists the synchronously replicated volumes.

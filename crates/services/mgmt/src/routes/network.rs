@@ -9,10 +9,10 @@ use cairn_admin::network::{self, NetworkReport};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_network))
-        .routes(routes!(get_second_network, set_second_network, unset_second_network))
-        .routes(routes!(get_clock))
-        .routes(routes!(confirm_clock))
+        .routes(routes!(get_network = Nothing))
+        .routes(routes!(get_second_network = Nothing, set_second_network = Nothing, unset_second_network = Nothing))
+        .routes(routes!(get_clock = Nothing))
+        .routes(routes!(confirm_clock = Named))
 }
 
 /// Shows which hosts reach which, the faults of the network, and the clients that wait.

@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_admin::access::{Caller, Role};
 use cairn_macros::boxed;
 use cairn_nfs::clients::{self, Client};
-use cairn_nfs::config::{self, Export, NewExport};
+use cairn_nfs::config::{self, Export, ExportChange, NewExport};
 
 #[boxed]
 pub async fn run(app: App) {
@@ -16,10 +16,10 @@ pub async fn run(app: App) {
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_nfs_exports, add_nfs_export))
-        .routes(routes!(remove_nfs_export))
-        .routes(routes!(list_nfs_clients))
-        .routes(routes!(get_nfs_client, evict_nfs_client))
+        .routes(routes!(list_nfs_exports = Nothing, add_nfs_export = Nothing))
+        .routes(routes!(update_nfs_export = Nothing, remove_nfs_export = Nothing))
+        .routes(routes!(list_nfs_clients = Nothing))
+        .routes(routes!(get_nfs_client = Nothing, evict_nfs_client = Nothing))
 }
 
 /// Lists the NFS exports.
@@ -35,6 +35,19 @@ async fn list_nfs_exports(_: Viewer, app: App, Query(page): Query<PageQuery>) ->
     extensions(("x-cairn" = json!(Rules::NONE.records("path read_only")))))]
 async fn add_nfs_export(_: Operator, app: App, Json(new): Json<NewExport>) -> ApiResult<(StatusCode, Json<Export>)> {
     Ok((StatusCode::CREATED, Json(config::add(&app.handle, &new).await?)))
+}
+
+/// Changes the named settings of an NFS export. Its clients stay mounted.
+#[utoipa::path(patch, path = "/nfs/exports/{id}", tag = "nfs", params(("id" = String, Path)),
+    request_body = ExportChange, responses((status = 200, body = Export)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("read_only")))))]
+async fn update_nfs_export(
+    _: Operator,
+    app: App,
+    Path(id): Path<String>,
+    Json(change): Json<ExportChange>,
+) -> ApiResult<Json<Export>> {
+    Ok(Json(config::set(&app.handle, &id, change).await?))
 }
 
 /// Removes an NFS export. Its files are kept, and its clients lose access at once.

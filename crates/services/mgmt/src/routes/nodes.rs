@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_link_security))
-        .routes(routes!(set_link_tls))
-        .routes(routes!(set_cluster_password, disable_cluster_password))
-        .routes(routes!(get_hardening, harden_cluster))
-        .routes(routes!(accept_unsafe_setting))
-        .routes(routes!(expel_node))
-        .routes(routes!(invite_node))
+        .routes(routes!(get_link_security = Nothing))
+        .routes(routes!(set_link_tls = Nothing))
+        .routes(routes!(set_cluster_password = Nothing, disable_cluster_password = Nothing))
+        .routes(routes!(get_hardening = Nothing, harden_cluster = Nothing))
+        .routes(routes!(accept_unsafe_setting = Nothing))
+        .routes(routes!(expel_node = Nothing))
+        .routes(routes!(invite_node = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -19,14 +19,14 @@ pub async fn run(_: App) {}
 /// The routes below `/api/v1`.
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_nvme_gateways))
-        .routes(routes!(delete_nvme_gateway))
-        .routes(routes!(list_nvme_subsystems, create_nvme_subsystem))
-        .routes(routes!(get_nvme_subsystem, update_nvme_subsystem, delete_nvme_subsystem))
-        .routes(routes!(list_nvme_namespaces, add_nvme_namespace))
-        .routes(routes!(remove_nvme_namespace))
-        .routes(routes!(list_nvme_hosts, add_nvme_host))
-        .routes(routes!(remove_nvme_host))
+        .routes(routes!(list_nvme_gateways = Nothing))
+        .routes(routes!(delete_nvme_gateway = Nothing))
+        .routes(routes!(list_nvme_subsystems = Nothing, create_nvme_subsystem = Nothing))
+        .routes(routes!(get_nvme_subsystem = Nothing, update_nvme_subsystem = Nothing, delete_nvme_subsystem = Nothing))
+        .routes(routes!(list_nvme_namespaces = Nothing, add_nvme_namespace = Nothing))
+        .routes(routes!(remove_nvme_namespace = Nothing))
+        .routes(routes!(list_nvme_hosts = Nothing, add_nvme_host = Nothing))
+        .routes(routes!(remove_nvme_host = Nothing))
 }
 
 /// A host that may connect to a subsystem.

@@ -22,14 +22,14 @@ pub(super) struct PeerNotes {
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_peers, add_peer))
-        .routes(routes!(change_peer, remove_peer))
-        .routes(routes!(invite_peer))
-        .routes(routes!(list_peer_exports, create_peer_export, delete_peer_export))
-        .routes(routes!(list_moves, start_move))
-        .routes(routes!(cancel_move))
-        .routes(routes!(locate_volume))
-        .routes(routes!(run_member_command))
+        .routes(routes!(list_peers = Nothing, add_peer = Nothing))
+        .routes(routes!(change_peer = Nothing, remove_peer = Nothing))
+        .routes(routes!(invite_peer = Nothing))
+        .routes(routes!(list_peer_exports = Nothing, create_peer_export = Nothing, delete_peer_export = Nothing))
+        .routes(routes!(list_moves = Nothing, start_move = Nothing))
+        .routes(routes!(cancel_move = Nothing))
+        .routes(routes!(locate_volume = Nothing))
+        .routes(routes!(run_member_command = Named))
 }
 
 /// Lists the peers. Each is probed, which takes 5 s for one that is silent.

@@ -1,6 +1,7 @@
 //! Snapshot policies, and the task that runs them.
 
 use crate::prelude::*;
+use cairn_admin::destruction::Consent;
 use cairn_macros::boxed;
 use cairn_policy::{Policy, PolicyInfo, PolicyRun};
 
@@ -14,9 +15,9 @@ pub async fn run(app: App) {
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_policies, create_policy))
-        .routes(routes!(get_policy, replace_policy, delete_policy))
-        .routes(routes!(run_policy))
+        .routes(routes!(list_policies = Nothing, create_policy = More))
+        .routes(routes!(get_policy = Nothing, replace_policy = More, delete_policy = Nothing))
+        .routes(routes!(run_policy = Named))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -26,9 +27,9 @@ struct DryRun {
     dry_run: Option<bool>,
 }
 
-async fn count_expired(app: &App, policy: &Policy) -> ApiResult<Option<u64>> {
-    let policy = policy.clone();
-    app.run(async move |local| cairn_policy::count_expired(&local, &policy).await).await.map(Some)
+async fn check_change(app: &App, old: Option<Policy>, new: &Policy, consent: Consent) -> ApiResult<Option<u64>> {
+    let new = new.clone();
+    app.run(async move |local| cairn_policy::check_change(&local, old.as_ref(), &new, consent).await).await.map(Some)
 }
 
 /// Lists the snapshot policies.
@@ -44,8 +45,13 @@ async fn list_policies(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
     responses((status = 201, body = PolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
         .records("at copy default directories every_seconds keep name tags templates time_zone")))))]
-async fn create_policy(_: Operator, app: App, Json(new): Json<Policy>) -> ApiResult<(StatusCode, Json<PolicyInfo>)> {
-    let expired = count_expired(&app, &new).await?;
+async fn create_policy(
+    _: Operator,
+    app: App,
+    Confirm(consent): Confirm,
+    Json(new): Json<Policy>,
+) -> ApiResult<(StatusCode, Json<PolicyInfo>)> {
+    let expired = check_change(&app, None, &new, consent).await?;
     Ok((StatusCode::CREATED, Json(PolicyInfo { expired, ..cairn_policy::create(&app.store, new).await? })))
 }
 
@@ -57,7 +63,7 @@ async fn get_policy(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<
     Ok(Json(cairn_policy::get(&app.store, &name).await?))
 }
 
-/// Replaces the settings of a policy. Snapshots that they no longer keep are deleted at once.
+/// Changes the named settings of a policy. Snapshots that they no longer keep are deleted at once.
 #[utoipa::path(put, path = "/policies/{name}", tag = "policies", params(("name" = String, Path), DryRun),
     request_body = Policy, responses((status = 200, body = PolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members().dry_run("dry_run")
@@ -67,13 +73,15 @@ async fn replace_policy(
     app: App,
     Path(name): Path<String>,
     Query(query): Query<DryRun>,
-    Json(new): Json<Policy>,
+    Confirm(consent): Confirm,
+    change: Change<Policy>,
 ) -> ApiResult<Json<PolicyInfo>> {
     let old = cairn_policy::get(&app.store, &name).await?;
-    let expired = count_expired(&app, &new).await?;
+    let consent = if query.dry_run == Some(true) { Consent::Given } else { consent };
+    let expired = check_change(&app, Some(old.policy.clone()), &change.over(&old.policy)?, consent).await?;
     let info = match query.dry_run {
         Some(true) => old,
-        _ => cairn_policy::update(&app.store, &name, |_| Ok(new)).await?,
+        _ => cairn_policy::update(&app.store, &name, |old| change.over(&old)).await?,
     };
     Ok(Json(PolicyInfo { expired, ..info }))
 }

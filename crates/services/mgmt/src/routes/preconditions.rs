@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use serde_json::{Map, Value};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_preconditions))
+    OpenApiRouter::new().routes(routes!(list_preconditions = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_projects, create_project))
-        .routes(routes!(get_project, update_project, delete_project))
-        .routes(routes!(update_node_grants))
+        .routes(routes!(list_projects = Nothing, create_project = Nothing))
+        .routes(routes!(get_project = Nothing, update_project = Nothing, delete_project = Nothing))
+        .routes(routes!(update_node_grants = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -10,14 +10,14 @@ use cairn_bridge::replication::{
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_replications, create_replication, delete_replication))
-        .routes(routes!(list_replication_rules))
-        .routes(routes!(list_protected_groups))
-        .routes(routes!(get_protected_group))
-        .routes(routes!(sync_replication))
-        .routes(routes!(test_recovery))
-        .routes(routes!(fail_over))
-        .routes(routes!(fail_back))
+        .routes(routes!(list_replications = Nothing, create_replication = More, delete_replication = Nothing))
+        .routes(routes!(list_replication_rules = Nothing))
+        .routes(routes!(list_protected_groups = Nothing))
+        .routes(routes!(get_protected_group = Nothing))
+        .routes(routes!(sync_replication = Nothing))
+        .routes(routes!(test_recovery = Nothing))
+        .routes(routes!(fail_over = Named))
+        .routes(routes!(fail_back = Named))
 }
 
 /// Lists the replications to and from this cluster.
@@ -36,9 +36,10 @@ async fn list_replications(_: Viewer, app: App, Query(page): Query<PageQuery>) -
 async fn create_replication(
     _: Operator,
     app: App,
+    Confirm(consent): Confirm,
     Json(new): Json<NewReplication>,
 ) -> ApiResult<(StatusCode, Json<Vec<Replication>>)> {
-    let created = app.run(async move |local| replication::create(&Site::new(&local), new).await).await?;
+    let created = app.run(async move |local| replication::set(&Site::new(&local), new, consent).await).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 

@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_telemetry::history::Settings;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_metrics_retention, set_metrics_retention))
+    OpenApiRouter::new().routes(routes!(get_metrics_retention = Nothing, set_metrics_retention = More))
 }
 
 /// The limits of the history that are in force.
@@ -49,10 +49,11 @@ async fn get_metrics_retention(_: Viewer, app: App) -> ApiResult<Json<MetricsRet
 async fn set_metrics_retention(
     _: Admin,
     app: App,
+    Confirm(consent): Confirm,
     Json(update): Json<MetricsRetentionUpdate>,
 ) -> ApiResult<Json<MetricsRetention>> {
     let MetricsRetentionUpdate { space_bytes, per_second_seconds, per_minute_seconds, reset } = update;
     let given = Settings { space_bytes, per_second_seconds, per_minute_seconds };
-    let settings = Settings::change(&app.store, &given, reset, Problem::invalid).await?;
+    let settings = Settings::change(&app.store, &given, reset, consent).await?;
     in_force(&app, settings).await.map_err(Problem::partial)
 }

@@ -8,14 +8,14 @@ use cairn_objects::{NewKey, Scheme};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_s3_status, update_s3_store))
-        .routes(routes!(list_s3_users, create_s3_user))
-        .routes(routes!(get_s3_user, update_s3_user, delete_s3_user))
-        .routes(routes!(create_s3_key))
-        .routes(routes!(add_s3_key))
-        .routes(routes!(revoke_s3_key))
-        .routes(routes!(list_s3_buckets, create_s3_bucket))
-        .routes(routes!(get_s3_bucket, update_s3_bucket, delete_s3_bucket))
+        .routes(routes!(get_s3_status = Nothing, update_s3_store = Nothing))
+        .routes(routes!(list_s3_users = Nothing, create_s3_user = Nothing))
+        .routes(routes!(get_s3_user = Nothing, update_s3_user = Nothing, delete_s3_user = Nothing))
+        .routes(routes!(create_s3_key = Nothing))
+        .routes(routes!(add_s3_key = Nothing))
+        .routes(routes!(revoke_s3_key = Nothing))
+        .routes(routes!(list_s3_buckets = Nothing, create_s3_bucket = Nothing))
+        .routes(routes!(get_s3_bucket = Nothing, update_s3_bucket = Nothing, delete_s3_bucket = More))
 }
 
 fn catalog(app: &App) -> Catalog {
@@ -279,10 +279,15 @@ async fn update_s3_bucket(
     Ok(Json(catalog.bucket_info(&name).await?))
 }
 
-/// Deletes a bucket with all its objects, versions and uploads, including locked ones.
+/// Deletes a bucket with all its objects, versions and uploads. It is refused while a version is locked.
 #[utoipa::path(delete, path = "/s3/buckets/{name}", tag = "s3", params(("name" = String, Path)),
     responses((status = 204)))]
-async fn delete_s3_bucket(_: Admin, app: App, Path(name): Path<String>, checked: Checked) -> ApiResult<StatusCode> {
-    catalog(&app).delete_bucket(&name, checked.id(Kind::Bucket, &name).as_deref()).await?;
+async fn delete_s3_bucket(
+    bucket: super::s3_objects::AdminBucket,
+    Confirm(consent): Confirm,
+    Path(name): Path<String>,
+    checked: Checked,
+) -> ApiResult<StatusCode> {
+    bucket.access.delete_bucket(checked.id(Kind::Bucket, &name).as_deref(), consent).await?;
     Ok(StatusCode::NO_CONTENT)
 }

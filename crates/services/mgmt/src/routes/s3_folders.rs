@@ -10,11 +10,14 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
 use axum::response::{IntoResponse, Response};
+use cairn_admin::destruction::Consent;
 use cairn_s3::direct::{DirectError, FolderSummary};
 use futures::StreamExt;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_s3_folder, delete_s3_folder)).routes(routes!(download_s3_folder))
+    OpenApiRouter::new()
+        .routes(routes!(get_s3_folder = Nothing, delete_s3_folder = More))
+        .routes(routes!(download_s3_folder = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -35,8 +38,10 @@ struct FolderDeletionQuery {
     prefix: String,
     /// Deletes all versions and delete markers for good.
     versions: Option<bool>,
-    /// From `GET` of the folder. If it has changed since, the answer is 412 and nothing is deleted.
+    /// From `GET` of the folder. It confirms the deletion. If the folder has changed since, the answer is 412.
     fingerprint: Option<String>,
+    #[param(ignore)]
+    confirm: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -68,13 +73,15 @@ async fn get_s3_folder(
     extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "a folder in S3 bucket $1")))))]
 async fn delete_s3_folder(
     bucket: AdminBucket,
-    Query(FolderDeletionQuery { prefix, versions, fingerprint }): Query<FolderDeletionQuery>,
+    Query(FolderDeletionQuery { prefix, versions, fingerprint, confirm }): Query<FolderDeletionQuery>,
 ) -> ApiResult<(Extension<Note>, Json<FolderSummary>)> {
     let folder = bucket.access.folder(prefix, versions == Some(true)).await?;
     let summary = folder.summary();
     if summary.objects == 0 {
         return Err(Problem::not_found("the folder has no objects, so nothing was deleted"));
     }
+    let objects = format!("{} object(s) ({})", summary.objects, cairn_types::format_size(summary.bytes));
+    Consent::given_if(fingerprint.is_some() || confirm == Some(true)).check("deleting the folder", [objects])?;
     if fingerprint.is_some_and(|seen| seen != summary.fingerprint) {
         return Err(Problem::changed("the folder has changed since it was counted, so nothing was deleted"));
     }

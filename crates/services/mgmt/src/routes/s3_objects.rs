@@ -33,10 +33,10 @@ static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_s3_objects))
-        .routes(routes!(download_s3_object, upload_s3_object, delete_s3_object))
-        .routes(routes!(get_s3_object_details, update_s3_object))
-        .routes(routes!(share_s3_object))
+        .routes(routes!(list_s3_objects = Nothing))
+        .routes(routes!(download_s3_object = Nothing, upload_s3_object = Named, delete_s3_object = Named))
+        .routes(routes!(get_s3_object_details = Nothing, update_s3_object = Nothing))
+        .routes(routes!(share_s3_object = Nothing))
 }
 
 /// The store, which this instance joins as a guest at the first request.
@@ -90,17 +90,10 @@ impl AdminBucket {
 
 impl From<DirectError> for Problem {
     fn from(error: DirectError) -> Self {
-        let detail = error.to_string();
         match error {
-            DirectError::NoGateway => Self::new(StatusCode::CONFLICT, "no_gateway", detail),
-            DirectError::Exists => Self::exists(detail),
-            DirectError::Changed => Self::changed(detail),
-            DirectError::NotFound(_) => Self::not_found(detail),
-            DirectError::Invalid(_) => Self::invalid(detail),
-            DirectError::Refused(_) => Self::refused(detail),
-            DirectError::NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
-            DirectError::Range => Self::new(StatusCode::RANGE_NOT_SATISFIABLE, "invalid", detail),
-            DirectError::Unavailable(_) => Self::unavailable(detail),
+            DirectError::Range => Self::new(StatusCode::RANGE_NOT_SATISFIABLE, "invalid", error.to_string()),
+            DirectError::Unconfirmed(loss) => cairn_admin::Error::Unconfirmed(loss).into(),
+            _ => Self::of(&error),
         }
     }
 }

@@ -11,13 +11,13 @@ type Exposure = Option<Extension<Note>>;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_s3_bucket_settings))
-        .routes(routes!(set_s3_versioning))
-        .routes(routes!(set_s3_lifecycle))
-        .routes(routes!(set_s3_policy, delete_s3_policy))
-        .routes(routes!(set_s3_encryption, delete_s3_encryption))
-        .routes(routes!(set_s3_object_lock))
-        .routes(routes!(set_s3_public_access))
+        .routes(routes!(get_s3_bucket_settings = Nothing))
+        .routes(routes!(set_s3_versioning = Nothing))
+        .routes(routes!(set_s3_lifecycle = More))
+        .routes(routes!(set_s3_policy = Nothing, delete_s3_policy = Nothing))
+        .routes(routes!(set_s3_encryption = Nothing, delete_s3_encryption = Nothing))
+        .routes(routes!(set_s3_object_lock = Nothing))
+        .routes(routes!(set_s3_public_access = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -72,8 +72,12 @@ async fn set_s3_versioning(bucket: AdminBucket, Json(new): Json<S3VersioningUpda
 /// Replaces the lifecycle rules of a bucket.
 #[utoipa::path(put, path = "/s3/buckets/{name}/lifecycle", tag = "s3", params(("name" = String, Path)),
     request_body = S3LifecycleUpdate, responses((status = 200, body = Settings)))]
-async fn set_s3_lifecycle(bucket: AdminBucket, Json(new): Json<S3LifecycleUpdate>) -> ApiResult<Json<Settings>> {
-    Ok(Json(bucket.access.set_lifecycle(&new.rules).await?))
+async fn set_s3_lifecycle(
+    bucket: AdminBucket,
+    Confirm(consent): Confirm,
+    Json(new): Json<S3LifecycleUpdate>,
+) -> ApiResult<Json<Settings>> {
+    Ok(Json(bucket.access.set_lifecycle(&new.rules, consent).await?))
 }
 
 /// Replaces the policy of a bucket.

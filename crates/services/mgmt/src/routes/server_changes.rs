@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_server_settings, update_server_settings))
-        .routes(routes!(grow_server))
-        .routes(routes!(update_server_location))
-        .routes(routes!(set_server_journal, remove_server_journal))
+        .routes(routes!(get_server_settings = Nothing, update_server_settings = Nothing))
+        .routes(routes!(grow_server = Nothing))
+        .routes(routes!(update_server_location = Nothing))
+        .routes(routes!(set_server_journal = Nothing, remove_server_journal = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]

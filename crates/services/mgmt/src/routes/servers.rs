@@ -11,10 +11,10 @@ use cairn_types::CsId;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_servers))
-        .routes(routes!(get_server, drop_server))
-        .routes(routes!(plan_removal))
-        .routes(routes!(drain_server, get_drain, cancel_drain))
+        .routes(routes!(list_servers = Nothing))
+        .routes(routes!(get_server = Nothing, drop_server = Named))
+        .routes(routes!(plan_removal = Nothing))
+        .routes(routes!(drain_server = Nothing, get_drain = Nothing, cancel_drain = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -6,7 +6,9 @@ use cairn_hosts::inventory::Inventory;
 use cairn_hosts::services::{self, Kind, Options, Placed, State};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_placed_services)).routes(routes!(place_service, remove_service))
+    OpenApiRouter::new()
+        .routes(routes!(list_placed_services = Nothing))
+        .routes(routes!(place_service = Nothing, remove_service = Nothing))
 }
 
 async fn read(local: &Local) -> cairn_admin::Result<Vec<Placed>> {
@@ -25,7 +27,7 @@ async fn list_placed_services(_: Viewer, app: App, Query(page): Query<PageQuery>
     page.of(app.run(async |local| read(&local).await).await?, |it| format!("{}/{}", it.service, it.host_id)).map(Json)
 }
 
-/// Places a service on a host, or replaces its options there. The host's agent starts it afterwards.
+/// Places a service on a host, or changes the named options there. The host's agent starts it afterwards.
 #[utoipa::path(put, path = "/services/{service}/hosts/{host}", tag = "servers", request_body = Options,
     params(("service" = Kind, Path), ("host" = String, Path, description = "Name, address or id of the host, or `all`")),
     responses((status = 204)),
@@ -34,9 +36,9 @@ async fn place_service(
     _: Admin,
     app: App,
     Path((service, host)): Path<(Kind, String)>,
-    Json(options): Json<Options>,
+    change: Change<Options>,
 ) -> ApiResult<StatusCode> {
-    app.run(async move |local| services::add(&local, service, &[host], &options).await).await?;
+    app.run(async move |local| services::add(&local, service, &[host], &|old| change.over(&old)).await).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -14,9 +14,9 @@ use cairn_types::Timestamp;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(log_in, get_session, log_out))
-        .routes(routes!(change_password))
-        .routes(routes!(get_sso_offer, start_sso_login))
+        .routes(routes!(log_in = Nothing, get_session = Nothing, log_out = Nothing))
+        .routes(routes!(change_password = Nothing))
+        .routes(routes!(get_sso_offer = Nothing, start_sso_login = Nothing))
 }
 
 /// Either `user` and `password`, or `token`, or `sso`.

@@ -20,10 +20,10 @@ const LOOKUPS_MAX: usize = 16;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_snapshots, create_group_snapshot))
-        .routes(routes!(list_volume_snapshots, create_snapshot))
-        .routes(routes!(get_snapshot, rename_snapshot, delete_snapshot))
-        .routes(routes!(protect_snapshot, unprotect_snapshot))
+        .routes(routes!(list_snapshots = Nothing, create_group_snapshot = Nothing))
+        .routes(routes!(list_volume_snapshots = Nothing, create_snapshot = Nothing))
+        .routes(routes!(get_snapshot = Nothing, rename_snapshot = Nothing, delete_snapshot = Named))
+        .routes(routes!(protect_snapshot = Nothing, unprotect_snapshot = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -5,7 +5,7 @@ use cairn_admin::Local;
 use cairn_admin::space::{self, SpaceReport};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_space))
+    OpenApiRouter::new().routes(routes!(get_space = Nothing))
 }
 
 /// Shows what holds the space: volumes, snapshots, the trash, files and buckets.

@@ -5,7 +5,7 @@ use cairn_admin::access::sso::{self, Sso, SsoChange};
 use cairn_service::Batch;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_sso, update_sso, delete_sso))
+    OpenApiRouter::new().routes(routes!(get_sso = Nothing, update_sso = Nothing, delete_sso = Nothing))
 }
 
 /// Shows the settings of single sign-on, without the client's secret.

@@ -23,7 +23,7 @@ const KEEP_ALIVE_PERIOD: Duration = Duration::from_secs(15);
 const REPLAY_MAX: usize = 4096;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(stream_events))
+    OpenApiRouter::new().routes(routes!(stream_events = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_admin::syslog::{self, AuditSyslog};
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_syslog, set_syslog))
+    OpenApiRouter::new().routes(routes!(get_syslog = Nothing, set_syslog = Nothing))
 }
 
 /// A new destination for the audit log.

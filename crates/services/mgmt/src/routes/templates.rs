@@ -6,10 +6,10 @@ use cairn_admin::templates::{self, NewTemplate, Template, TemplateUpdate};
 use cairn_objects::catalog::Catalog;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_templates, create_template)).routes(routes!(
-        get_template,
-        update_template,
-        delete_template
+    OpenApiRouter::new().routes(routes!(list_templates = Nothing, create_template = Nothing)).routes(routes!(
+        get_template = Nothing,
+        update_template = Nothing,
+        delete_template = Nothing
     ))
 }
 

@@ -16,7 +16,10 @@ pub async fn run(app: App) {
 }
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_trash)).routes(routes!(purge_volume)).routes(routes!(restore_volume))
+    OpenApiRouter::new()
+        .routes(routes!(list_trash = Nothing))
+        .routes(routes!(purge_volume = Named))
+        .routes(routes!(restore_volume = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -8,10 +8,10 @@ use cairn_service::Batch;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(list_users, create_user))
-        .routes(routes!(update_user, delete_user))
-        .routes(routes!(list_tokens, create_token))
-        .routes(routes!(update_token, delete_token))
+        .routes(routes!(list_users = Nothing, create_user = Nothing))
+        .routes(routes!(update_user = Nothing, delete_user = Nothing))
+        .routes(routes!(list_tokens = Nothing, create_token = Nothing))
+        .routes(routes!(update_token = Nothing, delete_token = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -21,7 +21,7 @@ const CANDIDATES_MAX: usize = 20_000;
 static SEARCHES: Semaphore = Semaphore::const_new(2);
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_volume_disks)).routes(routes!(list_server_volumes))
+    OpenApiRouter::new().routes(routes!(get_volume_disks = Nothing)).routes(routes!(list_server_volumes = Nothing))
 }
 
 /// Where a volume and its snapshots are stored, including what a clone reads from its origin.

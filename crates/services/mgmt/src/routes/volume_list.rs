@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 static SCANS: Semaphore = Semaphore::const_new(2);
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_volumes)).routes(routes!(list_usage))
+    OpenApiRouter::new().routes(routes!(list_volumes = Nothing)).routes(routes!(list_usage = Nothing))
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]

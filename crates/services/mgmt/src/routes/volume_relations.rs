@@ -14,7 +14,7 @@ use cairn_types::ClientId;
 use cairn_wire::mds::SessionInfo;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(get_volume_exports)).routes(routes!(get_volume_protection))
+    OpenApiRouter::new().routes(routes!(get_volume_exports = Nothing)).routes(routes!(get_volume_protection = Nothing))
 }
 
 /// What offers a volume or uses it.

@@ -23,13 +23,13 @@ const SPACE_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(create_volume))
-        .routes(routes!(get_volume, update_volume, delete_volume))
-        .routes(routes!(resize_volume))
-        .routes(routes!(roll_back_volume))
-        .routes(routes!(flatten_volume))
-        .routes(routes!(seal_volume))
-        .routes(routes!(get_volume_space))
+        .routes(routes!(create_volume = Nothing))
+        .routes(routes!(get_volume = Nothing, update_volume = Nothing, delete_volume = Named))
+        .routes(routes!(resize_volume = Named))
+        .routes(routes!(roll_back_volume = Named))
+        .routes(routes!(flatten_volume = Nothing))
+        .routes(routes!(seal_volume = Nothing))
+        .routes(routes!(get_volume_space = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -176,7 +176,7 @@ pub(super) async fn warned(
         let both =
             tokio::try_join!(Layout::fetch(&local.client), Placement::of_inode(&local.client, InodeId(volume.0)));
         let (layout, placement) = both.map_err(|error| Error::Partial(error.into()))?;
-        warnings.extend(layout.shortfall(placement));
+        warnings.extend(layout.warning(placement));
     }
     let volume = changed(local, volume).await?;
     warnings.extend(cairn_admin::qos::idle_bursts(&volume));

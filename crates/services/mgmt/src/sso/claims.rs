@@ -4,8 +4,6 @@ use super::token::TokenError;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 pub type Claims = Map<String, Value>;
 
@@ -37,7 +35,7 @@ pub(super) fn parse(json: &[u8], source: Source) -> Result<Claims, TokenError> {
 /// Seconds since 1970. Some providers write a time as in RFC 3339.
 pub(super) fn seconds(time: &Value) -> Option<f64> {
     match time {
-        Value::String(text) => Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos() as f64 / 1e9),
+        Value::String(text) => Some(cairn_types::Timestamp::parse(text)?.as_nanos() as f64 / 1e9),
         // The bound is the year 262,142, beyond which a number is no date.
         number => number.as_f64().filter(|seconds| seconds.abs() < 8.21e12),
     }

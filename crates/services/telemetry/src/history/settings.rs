@@ -2,6 +2,8 @@
 
 use super::archive::{INDEX_SLOTS, Limit, RING_SIZE};
 use super::segment::Tier;
+use cairn_admin::Local;
+use cairn_admin::destruction::Consent;
 use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store};
 use cairn_types::format_size;
@@ -51,23 +53,36 @@ impl Settings {
     /// Stores the values that `given` has. The others stay, or with `reset` return to their defaults.
     ///
     /// # Errors
-    /// What `invalid` makes of a rule that is broken, and as [`Store::update`].
-    pub async fn change<E: From<Error>>(
-        store: &Store,
-        given: &Self,
-        reset: bool,
-        invalid: impl Fn(String) -> E,
-    ) -> Result<Self, E> {
+    /// If a rule is broken, if samples would be deleted without `consent`, and as [`Store::update`].
+    pub async fn change(store: &Store, given: &Self, reset: bool, consent: Consent) -> cairn_admin::Result<Self> {
+        let pool = async |local: Local| Ok::<_, Error>(crate::allocatable(&local.cluster).await?);
+        let capacity = store.handle().run(pool).await?.capacity;
         let change = |old: Option<Self>| {
-            let old = old.filter(|_| !reset).unwrap_or_default();
+            let present = old.unwrap_or_default();
+            let old = if reset { Self::default() } else { present };
             let new = Self {
                 space_bytes: given.space_bytes.or(old.space_bytes),
                 per_second_seconds: given.per_second_seconds.or(old.per_second_seconds),
                 per_minute_seconds: given.per_minute_seconds.or(old.per_minute_seconds),
             };
-            new.validate().map(|()| Some(new)).map_err(|error| invalid(error.to_string()))
+            new.validate().map_err(|error| cairn_admin::Error::Invalid(error.to_string()))?;
+            consent.check("keeping less history", new.losses_from(&present, capacity)).map(|()| Some(new))
         };
         Ok(store.update(Self::KEY, change).await?.unwrap_or_default())
+    }
+
+    fn losses_from(&self, old: &Self, capacity: u64) -> impl Iterator<Item = String> {
+        let space = self.space(capacity);
+        let (seconds, minutes) = self.retention();
+        let (old_seconds, old_minutes) = old.retention();
+        [
+            (space < old.space(capacity))
+                .then(|| format!("the oldest samples beyond {}", cairn_types::format_size(space))),
+            (seconds < old_seconds).then(|| format!("the samples of a second that are older than {seconds} s")),
+            (minutes < old_minutes).then(|| format!("the samples of a minute that are older than {minutes} s")),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// The space in force. With `CAIRN_METRICS_HISTORY=off` the default is zero.

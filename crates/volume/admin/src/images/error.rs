@@ -15,6 +15,9 @@ pub enum ImageTransferError {
     /// The image could not be read.
     #[error("read the image: {0}")]
     Read(#[source] io::Error),
+    /// Something writes the image, or may do so.
+    #[error("the image is in use: {0}; stop its writer or import a snapshot, or force the import")]
+    InUse(&'static str),
     /// The image could not be written.
     #[error("write the image: {0}")]
     Write(#[source] io::Error),

@@ -3,11 +3,12 @@
 use super::filler::Filler;
 use super::input::{FileSource, Input, Kind, Stream, VolumeSource};
 use super::leftovers::Transfer;
+use super::writers::Unwritten;
 use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
 use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, volumes};
-use cairn_image::qcow2::{Header, Reader, Source};
-use cairn_image::{Format, detect};
+use cairn_image::qcow2::{Header, Reader, Source, check_nothing_follows};
+use cairn_image::{Format, TABLE_SIZE, check_whole, detect};
 use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, VolumeId};
 use cairn_wire::mds::MdsError;
@@ -28,10 +29,18 @@ pub struct Import {
     pub format: Option<Format>,
     /// The format that the name of the file suggests. A detected format must agree with it.
     pub named_format: Option<Format>,
+    /// Takes an image that is in use, or that cannot be a whole disk.
+    pub is_forced: bool,
     /// The key of the volume, as for [`inheritance::create`].
     pub key: Option<String>,
     /// The settings and tags of the volume.
     pub change: VolumeChange,
+}
+
+impl Import {
+    fn check_whole(&self, start: &[u8], size: u64) -> Result<()> {
+        if self.is_forced { Ok(()) } else { Ok(check_whole(start, size)?) }
+    }
 }
 
 /// The outcome of an import.
@@ -78,11 +87,16 @@ async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<Imported> {
     let mut stop = std::pin::pin!(stop);
+    let unwritten = match &input.0 {
+        Kind::File(source) if !request.is_forced => Some(Unwritten::begin(&source.file)?),
+        _ => None,
+    };
     let (format, disk_size) = unless_stopped(&mut stop, inspect(local, request, &mut input)).await?;
     let importer = Importer { local, request, on_progress, transfer: Transfer::begin(local, None).await? };
     let steps = async {
         let (volume, deferred) = importer.create(importer.transfer.volume_name(), disk_size).await?;
         let disk_size = unless_stopped(stop, Box::pin(importer.fill(volume, format, input))).await?;
+        unwritten.map(Unwritten::end).transpose()?;
         importer.transfer.check_running().await?;
         if deferred != VolumeChange::default() {
             volumes::set(&local.cluster, volume, deferred).await?;
@@ -178,12 +192,15 @@ impl Importer<'_> {
         let size = input.size();
         match (format, input.0) {
             (Format::Raw, Kind::File(file)) => self.copy_file(file, volume).await,
-            (Format::Raw, Kind::Stream(stream)) => self.copy_stream(stream, size, volume, "importing").await,
+            (Format::Raw, Kind::Stream(stream)) => {
+                let (start, size) = self.copy_stream(stream, size, volume, "importing").await?;
+                self.request.check_whole(&start, size).map(|()| size)
+            }
             (Format::Qcow2, Kind::File(file)) => self.copy_qcow2(file, volume).await,
             // The tables of a qcow2 file can be anywhere in it. A volume has the space for it, and is encrypted alike.
             (Format::Qcow2, Kind::Stream(stream)) => {
                 let (spool, _) = self.create(self.transfer.spool_name(), size).await?;
-                let size = self.copy_stream(stream, size, spool, "receiving").await?;
+                let (_, size) = self.copy_stream(stream, size, spool, "receiving").await?;
                 let spool = volumes::open(self.local, spool, true).await?;
                 let copied = self.copy_qcow2(VolumeSource { volume: spool.clone(), size }, volume).await;
                 // The spool was opened read-only, so a failed close loses nothing.
@@ -194,8 +211,9 @@ impl Importer<'_> {
     }
 
     async fn copy_file(&self, file: FileSource, volume: VolumeId) -> Result<u64> {
-        let mut filler = Filler::open(self.local, volume).await?;
         let size = file.size();
+        self.request.check_whole(&file.read(0, TABLE_SIZE.min(size as usize)).await?, size)?;
+        let mut filler = Filler::open(self.local, volume).await?;
         let mut position = 0;
         while position < size {
             let data = file.next_data(position).await?;
@@ -209,31 +227,40 @@ impl Importer<'_> {
         self.finish(filler, size, "importing").await
     }
 
+    /// Returns the start of the stream, and its size.
     async fn copy_stream(
         &self,
         mut stream: Stream,
         total: Option<u64>,
         volume: VolumeId,
         step: &'static str,
-    ) -> Result<u64> {
+    ) -> Result<(Vec<u8>, u64)> {
         let mut filler = Filler::open(self.local, volume).await?;
+        let mut start = None;
         let mut done = 0;
         loop {
             let bytes = stream.read(PIECE_SIZE).await?;
+            let start = start.get_or_insert_with(|| bytes[..TABLE_SIZE.min(bytes.len())].to_vec());
             filler.write(done, &bytes).await?;
             done += bytes.len() as u64;
             if bytes.len() < PIECE_SIZE {
-                return self.finish(filler, done, step).await;
+                return Ok((std::mem::take(start), self.finish(filler, done, step).await?));
             }
             (self.on_progress)(Progress { step, done, total });
         }
     }
 
     async fn copy_qcow2(&self, source: impl Source<Error = ImageTransferError>, volume: VolumeId) -> Result<u64> {
+        if self.request.format.or(self.request.named_format).is_none() {
+            check_nothing_follows(&source).await?;
+        }
         let mut reader = Reader::open(source).await?;
         let mut filler = Filler::open(self.local, volume).await?;
         let size = reader.disk_size();
         while let Some((offset, bytes)) = reader.next().await? {
+            if offset == 0 {
+                self.request.check_whole(bytes, size)?;
+            }
             filler.write(offset, bytes).await?;
             (self.on_progress)(Progress { step: "importing", done: offset, total: Some(size) });
         }

@@ -103,7 +103,7 @@ impl Stream {
 
 /// A file or a block device.
 pub(super) struct FileSource {
-    file: Arc<File>,
+    pub(super) file: Arc<File>,
     size: u64,
 }
 

@@ -11,6 +11,7 @@ mod import;
 mod input;
 mod leftovers;
 mod output;
+mod writers;
 
 pub use cairn_image::Format;
 pub use error::{ImageTransferError, Result};

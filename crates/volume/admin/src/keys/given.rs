@@ -1,7 +1,7 @@
 //! Creates and rotates keys with secrets from an API request. They are not stored, so the key is not loaded on any
 //! host.
 
-use super::{KeyRecord, WrappedKey, find_stored, generate, imported, insert_generated, replace, rewrap, store};
+use super::{KeyRecord, WrappedKey, find_stored, generate, insert_generated, replace, rewrap, store};
 use crate::access::check_name;
 use crate::{Error, Local, Result};
 use cairn_export::keys::checked_secret;
@@ -38,7 +38,7 @@ pub async fn rotate_with(local: &Local, name: &str, current: &Secret, new: &Secr
     let Stored { value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;
     let wrong = || Error::Refused(format!("wrong secret for key {}; nothing was changed", old.name));
     // The secret of an imported wrapping proves nothing, since the caller may have made that one.
-    let master = imported::unwrap(&old, &current.0).ok_or_else(wrong)?;
+    let master = old.unwrap_with(&current.0).ok_or_else(wrong)?;
     if new == current {
         return Err(Error::Refused(format!("that is the current secret of key {}; give a new one", old.name)));
     }

@@ -31,14 +31,9 @@ pub(super) async fn open(store: &Store, key: &WrappedKey, secret: &[u8]) -> Resu
 
 fn choose(key: &WrappedKey, imported: Option<WrappedKey>, secret: &[u8]) -> Option<(WrappedKey, MasterKey)> {
     [Some(key.clone()), imported].into_iter().flatten().find_map(|wrapping| {
-        let master = unwrap(&wrapping, secret)?;
+        let master = wrapping.unwrap_with(secret)?;
         Some((WrappedKey { name: key.name.clone(), ..wrapping }, master))
     })
-}
-
-pub(super) fn unwrap(key: &WrappedKey, secret: &[u8]) -> Option<MasterKey> {
-    let (id, wrapped) = key.parts().ok()?;
-    MasterKey::from_wrapped(&wrapped, secret, &id.0)
 }
 
 /// Refuses an imported wrapping that must not replace the current one.

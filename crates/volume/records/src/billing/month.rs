@@ -28,10 +28,10 @@ impl Month {
 
     /// Parses `2027-01`, `current` or `last`.
     pub fn parse(text: &str, now: Timestamp) -> Result<Self> {
-        let month = match text {
+        let month = match text.trim().to_lowercase().as_str() {
             "current" => Some(Self::of(now)),
             "last" => Self::of(now).0.checked_sub(1).map(Self),
-            _ => Self::parse_date(text),
+            date => Self::parse_date(date),
         };
         let text = text.escape_debug();
         month.ok_or_else(|| Error::Invalid(format!("`{text}` is not a month; give YYYY-MM, `current` or `last`")))

@@ -7,7 +7,7 @@ use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_backup::configuration::{self, ConfigurationBackup};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_types::Timestamp;
 use clap::Subcommand;
 
@@ -18,7 +18,7 @@ const HEADER: [&str; 3] = ["ID", "CLUSTER", "TIME"];
 #[derive(Subcommand, Debug)]
 pub enum ConfigurationCommand {
     /// Backs up the configuration from this host now, unless the target has it already. Agents do so by themselves.
-    #[command(add = Facts::changes("POST /backup-targets/{name}/configurations"))]
+    #[command(add = Facts::changes("POST /backup-targets/{name}/configurations", Destroys::Nothing))]
     Save(TargetName),
     /// Lists the backups of the configuration on a target, also those of other clusters.
     #[command(add = Facts::READS)]

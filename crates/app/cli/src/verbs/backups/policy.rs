@@ -15,23 +15,21 @@ use crate::verbs::manage::access::with_store;
 use crate::verbs::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use anyhow::{Result, bail};
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
-use cairn_command::facts::{Facts, Mark};
+use cairn_backup::policy_losses;
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_types::Timestamp;
 use clap::{Args, Subcommand};
 
 const POLICY: Thing = Thing::new("backup policy", "backup policy").by(&["policy.name"]);
 
-/// A year, in seconds. It makes `1M` ambiguous.
-const VERIFY_PERIOD_MAX: u64 = 366 * 86_400;
-
 /// Commands for backup policies.
 #[derive(Subcommand, Debug)]
 pub enum PolicyCommand {
     /// Creates a policy. Its first backups begin at once.
-    #[command(add = Facts::changes("POST /backup-policies"))]
+    #[command(add = Facts::changes("POST /backup-policies", Destroys::More))]
     Create(BackupPolicyArgs),
     /// Changes the given settings of a policy. A shorter retention applies to a volume after its next backup.
-    #[command(add = Facts::changes("PUT /backup-policies/{name}"))]
+    #[command(add = Facts::changes("PUT /backup-policies/{name}", Destroys::More))]
     Set(BackupPolicyArgs),
     /// Lists the policies.
     #[command(add = Facts::READS)]
@@ -43,7 +41,7 @@ pub enum PolicyCommand {
         name: String,
     },
     /// Makes the backups of a policy now.
-    #[command(add = Facts::changes("POST /backup-policies/{name}/run"))]
+    #[command(add = Facts::changes("POST /backup-policies/{name}/run", Destroys::Named))]
     Run {
         /// Name of the policy.
         name: String,
@@ -52,7 +50,7 @@ pub enum PolicyCommand {
         no_wait: bool,
     },
     /// Deletes a policy. Its backups stay.
-    #[command(add = Facts::changes("DELETE /backup-policies/{name}"))]
+    #[command(add = Facts::changes("DELETE /backup-policies/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the policy.
         name: String,
@@ -85,12 +83,12 @@ pub struct BackupPolicyArgs {
     #[arg(long, value_name = "N")]
     full_every: Option<u32>,
     /// Reads the first backup of a volume in each such period back, such as 7d; 0 for none.
-    #[arg(long, value_name = "DURATION", value_parser = |text: &str| crate::units::period(text, VERIFY_PERIOD_MAX))]
+    #[arg(long, value_name = "DURATION", value_parser = crate::units::period)]
     verify_every: Option<u64>,
     /// Changes nothing, and only says how many backups would be deleted.
     #[arg(long, add = Mark::DryRun)]
     dry_run: bool,
-    /// Does not ask before a change that deletes backups.
+    /// Confirms the deletion of the backups that these settings do not keep.
     #[arg(short = 'y', long)]
     yes: bool,
 }
@@ -115,41 +113,35 @@ impl BackupPolicyArgs {
         }
     }
 
-    /// Creates a policy or changes `old`, after it has said which backups that costs.
+    /// Creates a policy or changes `old`, once the backups that this costs are confirmed.
     fn change(&self, context: &Context, old: BackupPolicy, is_new: bool) -> Result<BackupPolicyInfo> {
-        let before = old.keep;
-        let new = self.apply(old);
-        let impact = context.with_local(async |local| Ok(policies::impact(local, &new, self.dry_run).await?))?;
-        let subject = if is_new || before == new.keep {
-            format!("keeping {}", new.keep)
-        } else {
-            format!("keeping {} in place of {before}", new.keep)
-        };
-        let mut is_costly = true;
-        match impact.as_ref().map(|it| (it.expired, escape(it.error.as_deref().unwrap_or_default()))) {
-            Some((None, why)) if self.dry_run => bail!("the backups could not be counted: {why}"),
-            Some((None, why)) => eprintln!("warning: {subject} may delete backups, which could not be counted: {why}"),
-            Some((Some(count @ 1..), _)) => {
-                eprintln!(
-                    "warning: {subject} deletes {count} existing backup(s), each after the next one of its volume"
-                );
-            }
-            Some(_) if self.dry_run || !is_new => {
-                eprintln!("note: {subject} deletes no existing backup");
-                is_costly = false;
-            }
-            _ => is_costly = false,
+        let new = self.apply(old.clone());
+        if self.dry_run {
+            return dry_run(context, new);
         }
-        if is_costly && !self.dry_run && !self.yes && crate::confirm::ask("Go on?")? == Some(false) {
-            bail!("nothing was changed");
-        }
-        let info = match (self.dry_run, is_new) {
-            (true, _) => BackupPolicyInfo::new(new),
-            (false, true) => context.with_local(async |local| Ok(policies::create(local, new).await?))?,
-            (false, false) => context.with_local(async |local| Ok(policies::update(local, &self.name, new).await?))?,
-        };
+        let old = (!is_new).then_some(&old);
+        let impact = crate::confirm::with_consent(self.yes, |consent| {
+            context.with_local(async |local| Ok(policy_losses::check_change(local, old, &new, consent).await?))
+        })?;
+        let info = context.with_local(async |local| {
+            Ok(if is_new {
+                policies::create(local, new).await?
+            } else {
+                policies::update(local, &self.name, new).await?
+            })
+        })?;
         Ok(BackupPolicyInfo { impact, ..info })
     }
+}
+
+fn dry_run(context: &Context, policy: BackupPolicy) -> Result<BackupPolicyInfo> {
+    let impact = context.with_local(async |local| Ok(policies::impact(local, &policy, true).await?))?;
+    if let Some(why) = impact.as_ref().and_then(|impact| impact.error.as_deref()) {
+        bail!("the backups could not be counted: {}", escape(why));
+    }
+    let count = impact.as_ref().and_then(|impact| impact.expired).unwrap_or(0);
+    eprintln!("note: keeping {} deletes {count} existing backup(s)", policy.keep);
+    Ok(BackupPolicyInfo { impact, ..BackupPolicyInfo::new(policy) })
 }
 
 pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<Report> {

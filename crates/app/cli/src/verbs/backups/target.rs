@@ -2,26 +2,21 @@
 
 use crate::context::Context;
 use crate::exit::usage;
-use crate::password::first_line;
+use crate::input;
 use crate::report::Report;
 use crate::thing::Thing;
 use crate::verbs::clusters::or_dash;
 use crate::verbs::diagnose::print_table;
 use crate::verbs::manage::access::with_store;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use cairn_backup::probes::{self, TargetCheck};
 use cairn_backup::targets::{self, BackupTarget};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_types::format_size;
 use clap::{Args, Subcommand};
-use std::fs::File;
-use std::io::{BufReader, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 const TARGET: Thing = Thing::new("backup target", "backup target");
-
-/// More than a target takes, so that it names the limit.
-const CERTIFICATES_SIZE_MAX: u64 = 1 << 20;
 
 /// The directories that the sandbox of the agent's unit leaves writable for backups.
 const WRITABLE: [&str; 4] = ["/backup", "/mnt/backup", "/srv/backup", "/var/backups"];
@@ -30,7 +25,7 @@ const WRITABLE: [&str; 4] = ["/backup", "/mnt/backup", "/srv/backup", "/var/back
 #[derive(Subcommand, Debug)]
 pub enum TargetCommand {
     /// Adds a bucket of an S3 service, or a directory. It must be reachable from this host, and the agents try it too.
-    #[command(add = Facts::changes("POST /backup-targets"))]
+    #[command(add = Facts::changes("POST /backup-targets", Destroys::Nothing))]
     Create {
         /// Name of the target.
         name: String,
@@ -45,7 +40,7 @@ pub enum TargetCommand {
         settings: SettingsArgs,
     },
     /// Changes the given settings of a target.
-    #[command(add = Facts::changes("PUT /backup-targets/{name}"))]
+    #[command(add = Facts::changes("PUT /backup-targets/{name}", Destroys::Nothing))]
     Set {
         /// Name of the target.
         name: String,
@@ -60,7 +55,7 @@ pub enum TargetCommand {
         settings: SettingsArgs,
     },
     /// Has each agent list a target, and write and delete an object there. Exits with 1 if none can.
-    #[command(add = Facts::changes("POST /backup-targets/{name}/check"))]
+    #[command(add = Facts::changes("POST /backup-targets/{name}/check", Destroys::Nothing))]
     Check {
         /// Name of the target.
         name: String,
@@ -75,7 +70,7 @@ pub enum TargetCommand {
         name: String,
     },
     /// Forgets a target. Its backups stay on it.
-    #[command(add = Facts::changes("DELETE /backup-targets/{name}"))]
+    #[command(add = Facts::changes("DELETE /backup-targets/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the target.
         name: String,
@@ -131,19 +126,6 @@ pub struct SettingsArgs {
     configuration: Option<bool>,
 }
 
-fn read_secret(file: Option<&Path>) -> Result<String> {
-    let line = match file {
-        Some(path) => {
-            let read = || first_line(BufReader::new(File::open(path)?));
-            read().with_context(|| format!("read the secret key from {}", path.display()))?
-        }
-        None if std::io::stdin().is_terminal() => Some(rpassword::prompt_password("Secret key: ")?),
-        None => first_line(std::io::stdin().lock()).context("read the secret key from standard input")?,
-    };
-    let secret = line.map(|line| line.trim_start_matches('\u{feff}').trim().to_owned()).filter(|it| !it.is_empty());
-    secret.ok_or_else(|| usage("the secret key is missing; give --secret-key-file, or pipe it in"))
-}
-
 /// A directory is stored as an absolute path. A bare word is more likely a bucket.
 pub(super) fn absolute(url: &str) -> Result<String> {
     let is_relative = url == "." || url.starts_with("./") || url.starts_with("../");
@@ -152,13 +134,6 @@ pub(super) fn absolute(url: &str) -> Result<String> {
     }
     let path = std::fs::canonicalize(url).or_else(|_| std::path::absolute(url));
     path?.into_os_string().into_string().map_err(|_| usage("the path of the directory is not UTF-8"))
-}
-
-fn read_text(path: &Path) -> Result<String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(CERTIFICATES_SIZE_MAX).read_to_string(&mut text));
-    read.with_context(|| format!("read {}", path.display()))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 impl AccessArgs {
@@ -171,18 +146,18 @@ impl AccessArgs {
             let is_its_pair = self.secret_key_file.is_none() && access_key == variable("AWS_ACCESS_KEY_ID");
             target.secret_key = match variable("AWS_SECRET_ACCESS_KEY").filter(|_| is_its_pair) {
                 Some(secret) => Some(secret),
-                None => Some(read_secret(self.secret_key_file.as_deref())?),
+                None => Some(input::ask_secret("secret key", self.secret_key_file.as_deref(), false)?),
             };
             target.session_token = match &self.session_token_file {
-                Some(path) => Some(read_text(path)?.trim().to_owned()),
+                Some(path) => Some(input::secret(path)?),
                 None => variable("AWS_SESSION_TOKEN").filter(|_| access_key == variable("AWS_ACCESS_KEY_ID")),
             };
         }
         if let Some(path) = &self.ca_file {
-            target.ca_certificate = Some(read_text(path)?);
+            target.ca_certificate = Some(input::text(path)?);
         }
         if let Some(path) = &self.proxy_password_file {
-            target.proxy_password = Some(read_text(path)?.lines().next().unwrap_or_default().to_owned());
+            target.proxy_password = Some(input::secret(path)?);
         }
         let given = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|it| !it.is_empty());
         Ok(BackupTarget {

@@ -6,28 +6,25 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
 use crate::table::print_table;
-use crate::units::{UnitError, format_seconds, format_time, period, rate};
+use crate::units::{format_seconds, format_time, period, rate};
 use anyhow::{Result, anyhow, bail};
 use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, GroupDetails, GroupDisk, GroupPoint, NewReplication, RecoveryTest, Replication,
     ReplicationRule, ReplicationSubject, Switched, TestClone, TransferProgress,
 };
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_types::{Timestamp, VolumeId, format_size};
 use clap::{Args, Subcommand, ValueEnum};
-
-const EVERY_SECONDS_MAX: u64 = 31 * 86_400;
-const VERIFY_EVERY_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Commands for replication. Volumes with the same tag `vm` are cut, tested and switched together.
 #[derive(Subcommand, Debug)]
 pub enum ReplicationCommand {
     /// Replicates a volume, or every volume with a tag, to a peer. Run it again to change the given settings.
-    #[command(add = Facts::changes("POST /replications").for_operators())]
+    #[command(add = Facts::changes("POST /replications", Destroys::More).for_operators())]
     Create(Settings),
     /// Changes a replication, as `create` does.
-    #[command(add = Facts::changes("POST /replications").for_operators())]
+    #[command(add = Facts::changes("POST /replications", Destroys::More).for_operators())]
     Set(Settings),
     /// Lists the replications to and from this cluster, with the age of the newest recovery point.
     #[command(add = Facts::READS.for_viewers())]
@@ -42,27 +39,27 @@ pub enum ReplicationCommand {
     #[command(add = Facts::READS.for_viewers())]
     Rules,
     /// Takes a recovery point now, and returns when it has arrived.
-    #[command(add = Facts::changes("POST /replications/sync").for_operators())]
+    #[command(add = Facts::changes("POST /replications/sync", Destroys::Nothing).for_operators())]
     Sync {
         /// The volumes.
         #[arg(required = true, add = Mark::Volume)]
         volumes: Vec<String>,
     },
     /// Compares both sides of a mirror by checksums, and repairs the secondary. The volume stays in use and in sync.
-    #[command(add = Facts::changes("POST /mirrors/{volume}/verify").for_operators())]
+    #[command(add = Facts::changes("POST /mirrors/{volume}/verify", Destroys::Nothing).for_operators())]
     Verify {
         /// Name or id of the primary.
         #[arg(add = Mark::Volume)]
         volume: String,
         /// Only sets the time between verifications, such as 7d; 0 ends the schedule.
-        #[arg(long, value_name = "TIME", value_parser = verify_period)]
+        #[arg(long, value_name = "TIME", value_parser = period)]
         every: Option<u64>,
         /// Returns when the verification has been asked for.
         #[arg(long, conflicts_with = "every")]
         no_wait: bool,
     },
     /// Ends a replication. The replica stays in the peer, locked.
-    #[command(add = Facts::changes("DELETE /replications").for_operators())]
+    #[command(add = Facts::changes("DELETE /replications", Destroys::Nothing).for_operators())]
     Delete {
         /// What was replicated.
         #[command(flatten)]
@@ -72,7 +69,7 @@ pub enum ReplicationCommand {
         to: Option<String>,
     },
     /// In the cluster of the replicas: clones a recovery point, or a mirror's present state. Replication goes on.
-    #[command(add = Facts::changes("POST /replications/test").for_operators())]
+    #[command(add = Facts::changes("POST /replications/test", Destroys::Nothing).for_operators())]
     Test {
         /// The replicas.
         #[command(flatten)]
@@ -88,7 +85,7 @@ pub enum ReplicationCommand {
         start: bool,
     },
     /// Makes the replicas writable and the primaries replicas. Nothing is lost; stop the clients first.
-    #[command(add = Facts::changes("POST /replications/failover").for_operators())]
+    #[command(add = Facts::changes("POST /replications/failover", Destroys::Named).for_operators())]
     Failover {
         /// The volumes.
         #[command(flatten)]
@@ -105,14 +102,14 @@ pub enum ReplicationCommand {
     },
     /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost. For a whole
     /// machine, give --vm.
-    #[command(add = Facts::changes("POST /mirrors/{volume}/switchover").for_operators())]
+    #[command(add = Facts::changes("POST /mirrors/{volume}/switchover", Destroys::Nothing).for_operators())]
     Switchover {
         /// The volumes. Their clients in the old primary's cluster lose them.
         #[command(flatten)]
         group: Group,
     },
     /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
-    #[command(add = Facts::changes("POST /replications/failback").for_operators())]
+    #[command(add = Facts::changes("POST /replications/failback", Destroys::Named).for_operators())]
     Failback {
         /// The volumes.
         #[command(flatten)]
@@ -121,10 +118,6 @@ pub enum ReplicationCommand {
         #[arg(long)]
         prepare: bool,
     },
-}
-
-fn verify_period(text: &str) -> Result<u64, UnitError> {
-    if text == "0" { Ok(0) } else { period(text, VERIFY_EVERY_SECONDS_MAX) }
 }
 
 /// The settings of a replication.
@@ -140,7 +133,7 @@ pub struct Settings {
     #[arg(long, value_enum, default_value = "async")]
     mode: Mode,
     /// Time between recovery points, from 10s. Default: 15m.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
+    #[arg(long, value_name = "TIME", value_parser = period)]
     every: Option<u64>,
     /// Recovery points that the peer keeps. Default: 4.
     #[arg(long, value_name = "N")]
@@ -148,6 +141,9 @@ pub struct Settings {
     /// Most bytes per second for each volume, such as 10M.
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     bandwidth_limit: Option<u64>,
+    /// Confirms the deletion of the recovery points beyond a lower --keep.
+    #[arg(short, long)]
+    yes: bool,
 }
 
 /// Kinds of replication.
@@ -362,7 +358,9 @@ fn create(context: &Context, settings: &Settings) -> Result<Report> {
         keep: *keep,
         bandwidth_limit: *bandwidth_limit,
     };
-    let all = with_site(context, async |site| replication::create(site, new).await)?;
+    let all = crate::confirm::with_consent(settings.yes, |consent| {
+        with_site(context, async |site| replication::set(site, new.clone(), consent).await)
+    })?;
     crate::verbs::volume::warn(all.iter().flat_map(|it| it.warnings.clone()));
     if old.is_none() {
         note_placement(context, &all.iter().map(|it| it.volume_id).collect::<Vec<_>>(), to)?;

@@ -7,7 +7,7 @@ use crate::thing::Thing;
 use crate::units::{format_seconds, seconds};
 use anyhow::Result;
 use cairn_alerts::{ActiveAlert, AlertList, RULES, RuleInfo, utc};
-use cairn_command::facts::{Api, Facts, Mark};
+use cairn_command::facts::{Api, Destroys, Facts, Mark};
 use clap::Subcommand;
 
 const ALERT: Thing = Thing::new("alert", "active alert").by(&["id"]);
@@ -33,16 +33,18 @@ pub enum AlertCommand {
         /// The rule. Default: show all.
         rule: Option<String>,
         /// The new hold time, such as 30s or 5m.
-        #[arg(value_parser = seconds, add = Mark::Changes(Api::Route("PATCH /alerts/catalogue/{rule}")))]
+        #[arg(
+            value_parser = seconds, add = Mark::Changes(Api::Route("PATCH /alerts/catalogue/{rule}"), Destroys::Nothing)
+        )]
         duration: Option<u64>,
         /// Restores the default hold time of the rule.
         #[arg(long, requires = "rule", conflicts_with = "duration")]
-        #[arg(add = Mark::Changes(Api::Route("PATCH /alerts/catalogue/{rule}")))]
+        #[arg(add = Mark::Changes(Api::Route("PATCH /alerts/catalogue/{rule}"), Destroys::Nothing))]
         reset: bool,
     },
 
     /// Ends an alert about a drive or a stopped service that is gone for good.
-    #[command(add = Facts::changes("POST /alerts/{id}/forget"))]
+    #[command(add = Facts::changes("POST /alerts/{id}/forget", Destroys::Nothing))]
     Forget {
         /// Id of the alert, as `alert list` shows it.
         id: String,

@@ -2,19 +2,17 @@
 
 use super::{print_table, with_alerts};
 use crate::context::Context;
+use crate::input;
 use crate::report::Report;
 use crate::thing::Thing;
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use cairn_alerts::{ChannelChange, ChannelInfo, ChannelKind, MailSecurity, Secret, Severity, utc};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 const CHANNEL: Thing = Thing::new("alert channel", "channel");
-
-const FILE_SIZE_MAX: u64 = 64 << 10;
 
 /// Commands for delivery channels.
 #[derive(Subcommand, Debug)]
@@ -29,7 +27,7 @@ pub enum ChannelCommand {
         name: String,
     },
     /// Creates a channel.
-    #[command(add = Facts::changes("POST /channels"))]
+    #[command(add = Facts::changes("POST /channels", Destroys::Nothing))]
     Create {
         /// Name of the channel.
         name: String,
@@ -41,7 +39,7 @@ pub enum ChannelCommand {
         settings: Box<Settings>,
     },
     /// Changes the given settings of a channel. An empty value clears a setting.
-    #[command(add = Facts::changes("PATCH /channels/{name}"))]
+    #[command(add = Facts::changes("PATCH /channels/{name}", Destroys::Nothing))]
     Set {
         /// Name of the channel.
         name: String,
@@ -50,7 +48,7 @@ pub enum ChannelCommand {
         settings: Box<Settings>,
     },
     /// Deletes a channel.
-    #[command(add = Facts::changes("DELETE /channels/{name}"))]
+    #[command(add = Facts::changes("DELETE /channels/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the channel.
         name: String,
@@ -117,39 +115,26 @@ where
     PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.replace('-', "_").into()))
 }
 
-/// The text of a file without its final line ending.
-pub(crate) fn read(path: &Path) -> Result<String> {
-    let contents = || {
-        let input: Box<dyn Read> =
-            if path == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
-        let mut bytes = Vec::new();
-        input.take(FILE_SIZE_MAX + 1).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() as u64 <= FILE_SIZE_MAX, "it is larger than 64 KiB");
-        Ok(cairn_types::text::decode(&bytes)?.trim_end_matches(['\r', '\n']).to_owned())
-    };
-    contents().with_context(|| format!("read {}", path.display()))
-}
-
 impl Settings {
     fn to_change(&self) -> Result<ChannelChange> {
         let files = [&self.url_file, &self.token_file, &self.password_file, &self.ca_file];
         if files.iter().filter(|path| path.as_deref() == Some(Path::new("-"))).count() > 1 {
             return Err(crate::exit::usage("only one setting can be read from standard input"));
         }
-        let text = |path: &Option<PathBuf>| path.as_deref().map(read).transpose();
+        let secret = |path: &Option<PathBuf>| path.as_deref().map(input::secret_or_none).transpose();
         Ok(ChannelChange {
             enabled: self.enabled,
             min_severity: self.min_severity,
-            url: text(&self.url_file)?.map(Secret).or_else(|| self.url.clone()),
-            token: text(&self.token_file)?.map(Secret),
+            url: secret(&self.url_file)?.map(Secret).or_else(|| self.url.clone()),
+            token: secret(&self.token_file)?.map(Secret),
             server: self.server.clone(),
             port: self.port,
             security: self.security,
             from: self.from.clone(),
             to: Some(self.to.clone()).filter(|recipients| !recipients.is_empty()),
             username: self.username.clone(),
-            password: text(&self.password_file)?.map(Secret),
-            ca_certificate: text(&self.ca_file)?,
+            password: secret(&self.password_file)?.map(Secret),
+            ca_certificate: self.ca_file.as_deref().map(input::text).transpose()?,
         })
     }
 }

@@ -7,7 +7,7 @@ use crate::thing::Thing;
 use crate::units::seconds;
 use anyhow::Result;
 use cairn_alerts::{NewSilence, Silence, utc};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use clap::{Args, Subcommand};
 
 const SILENCE: Thing = Thing::new("silence", "silence").by(&["id"]);
@@ -26,10 +26,10 @@ pub enum SilenceCommand {
         id: String,
     },
     /// Holds back the messages of matching alerts for a time.
-    #[command(add = Facts::changes("POST /silences"))]
+    #[command(add = Facts::changes("POST /silences", Destroys::Nothing))]
     Create(SilenceArgs),
     /// Ends a silence.
-    #[command(add = Facts::changes("DELETE /silences/{id}"))]
+    #[command(add = Facts::changes("DELETE /silences/{id}", Destroys::Nothing))]
     Delete {
         /// Id of the silence, as `silence list` shows it.
         id: String,

@@ -7,9 +7,9 @@ use crate::quote::escape;
 use crate::report::Report;
 use crate::units::format_time;
 use crate::verbs::volume::images::stopped;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::directory_snapshots::{self as snapshots, DirectorySnapshot, Restoration, RestoreRequest};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand};
 use std::os::unix::ffi::OsStrExt;
@@ -22,7 +22,7 @@ const INEXACT: &str =
 #[derive(Subcommand, Clone, Debug)]
 pub enum SnapshotVerb {
     /// Takes a snapshot of a directory and everything below it, at one instant. Nothing is copied.
-    #[command(add = Facts::changes("POST /directory-snapshots"))]
+    #[command(add = Facts::changes("POST /directory-snapshots", Destroys::Nothing))]
     Create(Named),
     /// Lists the snapshots of one directory or of all, with what each keeps.
     #[command(add = Facts::READS)]
@@ -38,7 +38,7 @@ pub enum SnapshotVerb {
     #[command(add = Facts::READS)]
     Show(Named),
     /// Deletes a snapshot. Its space returns in the background.
-    #[command(add = Facts::changes("DELETE /directory-snapshots/{name}"))]
+    #[command(add = Facts::changes("DELETE /directory-snapshots/{name}", Destroys::Named))]
     Delete {
         #[command(flatten)]
         named: Named,
@@ -50,7 +50,7 @@ pub enum SnapshotVerb {
         dry_run: bool,
     },
     /// Brings back a file or a directory of a snapshot, without copying its data.
-    #[command(add = Facts::changes("POST /directory-snapshots/{name}/restore"))]
+    #[command(add = Facts::changes("POST /directory-snapshots/{name}/restore", Destroys::Named))]
     Restore(RestoreArgs),
 }
 
@@ -139,11 +139,8 @@ fn list(all: Vec<DirectorySnapshot>) -> Report {
 fn delete(context: &Context, named: &Named, yes: bool) -> Result<Report> {
     let DirectorySnapshot { id, path, name, created_ns, .. } =
         context.with_local(async |local| Ok(snapshots::find(local, &named.path, &named.name).await?))?;
-    let question =
-        format!("Delete the snapshot {name} of {path}, from {}?", format_time(Timestamp::from_nanos(created_ns)));
-    if !yes && confirm::ask(&question)? == Some(false) {
-        bail!("nothing was deleted");
-    }
+    let time = format_time(Timestamp::from_nanos(created_ns));
+    confirm::on_terminal(yes, &format!("this deletes the snapshot {name} of {path}, from {time}"))?;
     context.with_local(async |local| Ok(snapshots::delete(local, id).await?))?;
     Ok(Report::done())
 }

@@ -2,11 +2,11 @@
 
 use super::{LOOK_PERIOD, host};
 use crate::context::Context;
-use crate::exit::{UNREACHABLE, code_of, usage};
+use crate::exit::{UNREACHABLE, code_of};
 use crate::units;
 use crate::verbs::hosts::say;
-use anyhow::{Result, bail};
-use cairn_command::facts::Facts;
+use anyhow::Result;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_hosts::power;
 use cairn_hosts::shutdown::Shutdown;
 use cairn_hosts::units::Units;
@@ -33,7 +33,7 @@ pub struct Patience {
 #[derive(Subcommand, Debug)]
 pub enum PowerCommand {
     /// Stops HA resources, then clients, then servers, so that all hosts can be powered off.
-    #[command(add = Facts::changes("POST /cluster/stop").ending_cluster())]
+    #[command(add = Facts::changes("POST /cluster/stop", Destroys::Nothing).ending_cluster())]
     Stop {
         /// The time limits.
         #[command(flatten)]
@@ -43,7 +43,7 @@ pub enum PowerCommand {
         yes: bool,
     },
     /// Waits for the servers after `cluster stop`, then starts clients, then HA resources where they were.
-    #[command(add = Facts::changes("POST /cluster/start"))]
+    #[command(add = Facts::changes("POST /cluster/start", Destroys::Nothing))]
     Start(Patience),
     /// Stops, starts and upgrades the cluster for the API. The unit cairn-maintenance@ runs it.
     #[command(hide = true, add = Facts::READS)]
@@ -66,12 +66,8 @@ pub fn run(context: &Context, command: &PowerCommand) -> Result<()> {
 }
 
 fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
-    let question = format!("Stop all HA resources, clients and servers of cluster {}?", context.name()?);
-    match if yes { Some(true) } else { crate::confirm::ask(&question)? } {
-        Some(true) => {}
-        Some(false) => bail!("nothing was stopped"),
-        None => return Err(usage("this stops the whole cluster; confirm it with --yes")),
-    }
+    let consequence = format!("this stops all HA resources, clients and servers of cluster {}", context.name()?);
+    crate::confirm::require(yes, &consequence)?;
     let sequence = patience.sequence();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Some(units) = Units::find(context.name()?)

@@ -7,7 +7,7 @@ use crate::report::Report;
 use crate::units::{self, format_seconds};
 use crate::verbs::{auth, hosts, join, nodes};
 use anyhow::{Result, anyhow};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_ha::maintenance;
 use cairn_service::Handle;
 use clap::Subcommand;
@@ -19,7 +19,10 @@ pub enum NodeCommand {
     #[command(flatten)]
     Join(join::JoinCommand),
     /// Checks the password with the cluster and stores the cluster key on this host.
-    #[command(add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet"))]
+    #[command(
+        add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet",
+            Destroys::Nothing)
+    )]
     Auth(auth::AuthNodeArgs),
     /// Commands that change or remove a host.
     #[command(flatten)]
@@ -39,7 +42,7 @@ pub enum NodeCommand {
 #[derive(Subcommand, Debug)]
 pub enum MaintenanceCommand {
     /// Says whether a host can be stopped safely, moves its resources away, and holds rebuilds back.
-    #[command(add = Facts::changes("POST /ha/nodes/{name}/drain"))]
+    #[command(add = Facts::changes("POST /ha/nodes/{name}/drain", Destroys::Nothing))]
     Drain {
         /// Name or address of a host, or name of an HA node.
         node: String,
@@ -54,7 +57,7 @@ pub enum MaintenanceCommand {
         force: bool,
     },
     /// Ends the maintenance of a host.
-    #[command(add = Facts::changes("POST /ha/nodes/{name}/resume"))]
+    #[command(add = Facts::changes("POST /ha/nodes/{name}/resume", Destroys::Nothing))]
     Resume {
         /// The host.
         node: String,

@@ -9,7 +9,7 @@ use crate::thing::Thing;
 use crate::verbs::cs;
 use anyhow::Result;
 use cairn_admin::cluster::Server;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_hosts::planner::{Options, ServerName};
 use cairn_hosts::procedures::plan::Plan;
 use cairn_hosts::procedures::site::{self, STATE_DIR, Site};
@@ -37,7 +37,7 @@ pub enum DiskCommand {
         disk: String,
     },
     /// Puts disks of this host into service. A disk that has a chunk server of this cluster keeps it.
-    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    #[command(add = Facts::changes("POST /hosts/{host}/disks", Destroys::Named))]
     Create {
         /// Block devices, whose content is lost, or the mount points of disks.
         #[arg(required = true, value_name = "DEV|DIR")]
@@ -50,7 +50,7 @@ pub enum DiskCommand {
         new: NewArgs,
     },
     /// Puts a new disk of this host in the place of one that works or is lost.
-    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    #[command(add = Facts::changes("POST /hosts/{host}/disks", Destroys::Named))]
     Replace {
         /// The id of the chunk server, or its device or mount point on this host.
         #[arg(value_name = "ID|DEV|DIR")]
@@ -66,7 +66,7 @@ pub enum DiskCommand {
         new: NewArgs,
     },
     /// Moves the data off a disk, or drops a lost one, and disables its unit.
-    #[command(add = Facts::changes("POST /servers/{id}/drain"))]
+    #[command(add = Facts::changes("POST /servers/{id}/drain", Destroys::Named))]
     Delete {
         /// The id of the chunk server, or its device or mount point on this host.
         #[arg(value_name = "ID|DEV|DIR")]

@@ -1,9 +1,8 @@
 //! Asks whether a plan is to be done, and reports its result.
 
 use crate::context::Context;
-use crate::exit::usage;
 use crate::report::Report;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_command::facts::Mark;
 use cairn_hosts::planner::Consent;
 use cairn_hosts::procedures::plan::{Plan, Runner};
@@ -42,9 +41,6 @@ pub fn run_procedure(
 }
 
 fn confirm(consent: Consent) -> Result<()> {
-    match if consent == Consent::Given { Some(true) } else { crate::confirm::ask("Continue?")? } {
-        Some(false) => bail!("nothing was changed"),
-        None if consent == Consent::Needed => Err(usage("nothing was changed; confirm this plan with --yes")),
-        _ => Ok(()),
-    }
+    let confirm = if consent == Consent::Needed { crate::confirm::require } else { crate::confirm::on_terminal };
+    confirm(consent == Consent::Given, "nothing of this plan is done yet")
 }

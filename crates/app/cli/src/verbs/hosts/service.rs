@@ -9,7 +9,7 @@ use cairn_admin::Local;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
 use cairn_admin::hardening::UnsafeSetting;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_command::operations::with_store;
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::poll;
@@ -29,7 +29,7 @@ const LINK_SECONDS: u64 = 86_400;
 #[derive(Subcommand, Debug)]
 pub enum ServiceCommand {
     /// Runs a service on hosts, or changes its options there, and waits until it accepts connections.
-    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}"))]
+    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}", Destroys::Nothing))]
     Create(AddArgs),
     /// Lists the placed services and their states.
     #[command(add = Facts::READS)]
@@ -40,11 +40,11 @@ pub enum ServiceCommand {
         /// console, s3, iscsi, nvme, nfs or bridge.
         service: String,
     },
-    /// Changes the options of a service, as `create` does.
-    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}"))]
+    /// Changes the given options of a service. An empty value, or the port 0, returns one to its default.
+    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}", Destroys::Nothing))]
     Set(AddArgs),
     /// Stops a service and disables its unit.
-    #[command(add = Facts::changes("DELETE /services/{service}/hosts/{host}"))]
+    #[command(add = Facts::changes("DELETE /services/{service}/hosts/{host}", Destroys::Nothing))]
     Delete {
         /// console, s3, iscsi, nvme, nfs or bridge.
         service: Kind,
@@ -53,7 +53,7 @@ pub enum ServiceCommand {
         hosts: Vec<String>,
     },
     /// Prints a link that logs in to the console as an administrator, for a day.
-    #[command(add = Facts::changes("POST /tokens"))]
+    #[command(add = Facts::changes("POST /tokens", Destroys::Nothing))]
     Login,
 }
 
@@ -72,8 +72,8 @@ pub struct AddArgs {
     #[arg(long)]
     port: Option<u16>,
     /// Serves S3 over HTTPS, with a generated certificate. The console always has HTTPS.
-    #[arg(long)]
-    tls: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    tls: Option<bool>,
     /// Certificate chain on each host, instead of a generated one.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<String>,
@@ -82,7 +82,22 @@ pub struct AddArgs {
     tls_key: Option<String>,
     /// Also serves each S3 bucket as the host `BUCKET.DOMAIN`. May be repeated.
     #[arg(long)]
-    domain: Vec<String>,
+    domain: Option<Vec<String>>,
+}
+
+impl AddArgs {
+    fn apply(&self, old: Options) -> Options {
+        let text = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|it| !it.is_empty());
+        let domains = self.domain.clone().unwrap_or(old.domains);
+        Options {
+            listen: text(&self.listen, old.listen),
+            port: self.port.or(old.port).filter(|port| *port > 0),
+            tls: self.tls.unwrap_or(old.tls),
+            tls_cert: text(&self.tls_cert, old.tls_cert),
+            tls_key: text(&self.tls_key, old.tls_key),
+            domains: domains.into_iter().filter(|domain| !domain.is_empty()).collect(),
+        }
+    }
 }
 
 pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
@@ -91,12 +106,7 @@ pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
         ServiceCommand::List => Ok(Report::new(context.with_local(async |local| read(local).await)?, print)),
         ServiceCommand::Show { service } => SERVICE.show(context.with_local(async |local| read(local).await)?, service),
         ServiceCommand::Create(args) | ServiceCommand::Set(args) => {
-            let AddArgs { service, hosts, listen, port, tls, tls_cert, tls_key, domain } = args;
-            let listen = listen.clone();
-            let tls_cert = tls_cert.clone();
-            let tls_key = tls_key.clone();
-            let options = Options { listen, port: *port, tls: *tls, tls_cert, tls_key, domains: domain.clone() };
-            let placed = add(context, *service, &words(hosts), &options)?;
+            let placed = add(context, args.service, &words(&args.hosts), &|old| Ok(args.apply(old)))?;
             let settled = check(&placed, |state| matches!(state, State::Running | State::Manual | State::Stopped))
                 .context("the cluster keeps the wish, and the agents go on trying");
             Ok(Report::new(placed, print).checked(settled))
@@ -119,9 +129,14 @@ pub(crate) async fn read(local: &Local) -> Result<Vec<Placed>> {
 }
 
 /// Places a service, and returns its states once they are settled.
-pub(crate) fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
+pub(crate) fn add(
+    context: &Context,
+    kind: Kind,
+    hosts: &[String],
+    change: &dyn Fn(Options) -> cairn_admin::Result<Options>,
+) -> Result<Vec<Placed>> {
     context.with_local(async |local| {
-        let ids = services::add(local, kind, hosts, options).await?;
+        let ids = services::add(local, kind, hosts, change).await?;
         let mut placed = Vec::new();
         let left_out = services::left_out(&Inventory::read(local).await?, hosts, &ids);
         if !left_out.is_empty() {

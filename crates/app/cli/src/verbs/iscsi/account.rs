@@ -2,14 +2,12 @@
 
 use super::{show, with_handle};
 use crate::context::Context;
-use crate::exit::usage;
 use crate::report::Report;
 use crate::thing::Thing;
-use anyhow::{Context as _, Result, bail};
-use cairn_command::facts::Facts;
+use anyhow::Result;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_iscsi::config::{self, Account, AccountChange, Mutual, Secret};
 use clap::{Args, Subcommand};
-use std::io::{BufReader, IsTerminal};
 use std::path::{Path, PathBuf};
 
 const ACCOUNT: Thing = Thing::new("iscsi account", "CHAP account").by(&["user"]);
@@ -24,10 +22,10 @@ pub enum AccountCommand {
         user: String,
     },
     /// Creates a CHAP account. Secrets come from the terminal, standard input or files.
-    #[command(add = Facts::changes("POST /iscsi/accounts"))]
+    #[command(add = Facts::changes("POST /iscsi/accounts", Destroys::Nothing))]
     Create(Secrets),
     /// Changes the secret of a CHAP account, or with --mutual-user its mutual credentials. Sessions go on.
-    #[command(add = Facts::changes("PATCH /iscsi/accounts/{user}"))]
+    #[command(add = Facts::changes("PATCH /iscsi/accounts/{user}", Destroys::Nothing))]
     Set {
         /// The account and its secrets.
         #[command(flatten)]
@@ -44,7 +42,7 @@ pub enum AccountCommand {
         user: Option<String>,
     },
     /// Deletes a CHAP account.
-    #[command(add = Facts::changes("DELETE /iscsi/accounts/{user}"))]
+    #[command(add = Facts::changes("DELETE /iscsi/accounts/{user}", Destroys::Nothing))]
     Delete {
         /// Name of the account.
         #[arg(short, long)]
@@ -105,24 +103,6 @@ impl Secrets {
     }
 }
 
-/// From a file, the next line of standard input, or a terminal, which asks twice.
 fn read_secret(user: &str, file: Option<&Path>) -> Result<Secret> {
-    use crate::password::first_line;
-    let user = cairn_types::text::escape(user);
-    let line = if let Some(path) = file {
-        let read = || first_line(BufReader::new(std::fs::File::open(path)?));
-        read().with_context(|| format!("read the secret from {}", path.display()))?
-    } else if std::io::stdin().is_terminal() {
-        let prompt = |text: &str| rpassword::prompt_password(text).context("read the secret");
-        let secret = prompt(&format!("CHAP secret of {user}: "))?;
-        if prompt("Repeat the secret: ")? != secret {
-            bail!("the two secrets differ");
-        }
-        Some(secret)
-    } else {
-        first_line(std::io::stdin().lock()).context("read the secret from standard input")?
-    };
-    let line =
-        line.ok_or_else(|| usage(format!("no secret for {user}: give it as a line of standard input or a file")))?;
-    Ok(Secret(line.trim_start_matches('\u{feff}').to_owned()))
+    crate::input::ask_secret(&format!("CHAP secret of {}", cairn_types::text::escape(user)), file, true).map(Secret)
 }

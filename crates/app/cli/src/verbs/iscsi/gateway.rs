@@ -4,7 +4,7 @@ use crate::report::Report;
 use crate::table::print_table;
 use crate::thing::Thing;
 use anyhow::Result;
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_iscsi::config;
 use cairn_service::Handle;
 use clap::Subcommand;
@@ -24,7 +24,7 @@ pub enum GatewayCommand {
         gateway: String,
     },
     /// Removes a stopped gateway, so that new attachments no longer get its portals. It returns if it starts again.
-    #[command(add = Facts::changes("DELETE /iscsi/gateways/{port}"))]
+    #[command(add = Facts::changes("DELETE /iscsi/gateways/{port}", Destroys::Nothing))]
     Delete {
         /// Its port id.
         port: u16,

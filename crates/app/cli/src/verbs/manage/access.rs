@@ -2,7 +2,6 @@
 
 use crate::context::Context;
 use crate::exit::usage;
-use crate::password::Password;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::thing::Thing;
@@ -11,7 +10,7 @@ use anyhow::Result;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 pub(crate) use cairn_command::operations::with_store;
 use cairn_service::{Batch, Store};
 use cairn_types::Timestamp;
@@ -25,7 +24,7 @@ const TOKEN: Thing = Thing::new("token", "token").by(&["id", "name"]);
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
     /// Creates a user. The password is read from the terminal or from standard input.
-    #[command(add = Facts::changes("POST /users"))]
+    #[command(add = Facts::changes("POST /users", Destroys::Nothing))]
     Create {
         /// Name of the user.
         name: String,
@@ -46,7 +45,7 @@ pub enum UserCommand {
         name: String,
     },
     /// Changes the role or the password of a user. A new password ends the user's sessions.
-    #[command(add = Facts::changes("PATCH /users/{name}"))]
+    #[command(add = Facts::changes("PATCH /users/{name}", Destroys::Nothing))]
     Set {
         /// Name of the user.
         name: String,
@@ -61,7 +60,7 @@ pub enum UserCommand {
         password_file: Option<PathBuf>,
     },
     /// Deletes a user, with the user's tokens and sessions.
-    #[command(add = Facts::changes("DELETE /users/{name}"))]
+    #[command(add = Facts::changes("DELETE /users/{name}", Destroys::Nothing))]
     Delete {
         /// Name of the user.
         name: String,
@@ -72,7 +71,7 @@ pub enum UserCommand {
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     /// Creates a token and prints it. It cannot be shown again.
-    #[command(add = Facts::changes("POST /tokens"))]
+    #[command(add = Facts::changes("POST /tokens", Destroys::Nothing))]
     Create {
         /// What it is for, such as `prometheus`.
         name: String,
@@ -93,7 +92,7 @@ pub enum TokenCommand {
         expires_in: Option<u64>,
     },
     /// Replaces the keys or the templates that a token with a tag may use.
-    #[command(add = Facts::changes("PATCH /tokens/{id}"))]
+    #[command(add = Facts::changes("PATCH /tokens/{id}", Destroys::Nothing))]
     Set {
         /// Id of the token, or its name if no other token has it.
         id: String,
@@ -112,7 +111,7 @@ pub enum TokenCommand {
         id: String,
     },
     /// Deletes a token, or all tokens of one creator.
-    #[command(add = Facts::changes("DELETE /tokens/{id}"))]
+    #[command(add = Facts::changes("DELETE /tokens/{id}", Destroys::Nothing))]
     Delete {
         /// Id of the token, or its name if no other token has it.
         #[arg(required_unless_present = "created_by")]
@@ -150,7 +149,7 @@ impl Given {
 }
 
 fn read_password(file: Option<&Path>) -> Result<String> {
-    Password::ask_with("Password: ", file, true).map(|password| password.text().to_owned())
+    crate::input::ask_secret("password", file, true)
 }
 
 /// Runs a `user` command.

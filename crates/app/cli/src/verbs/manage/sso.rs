@@ -1,11 +1,11 @@
 //! `cairn sso …`.
 
 use crate::context::Context;
+use crate::input;
 use crate::report::Report;
-use crate::verbs::diagnose::channel::read;
 use anyhow::Result;
 use cairn_admin::access::sso::{self, SsoChange};
-use cairn_command::facts::Facts;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_command::operations::with_store;
 use cairn_service::Batch;
 use clap::{Args, Subcommand};
@@ -18,10 +18,10 @@ pub enum SsoCommand {
     #[command(add = Facts::READS)]
     Show,
     /// Sets up single sign-on, or changes it. What is not given stays as it is.
-    #[command(add = Facts::changes("PATCH /sso"))]
+    #[command(add = Facts::changes("PATCH /sso", Destroys::Nothing))]
     Set(Box<Settings>),
     /// Switches single sign-on off, and ends the sessions of all who came from the provider.
-    #[command(add = Facts::changes("DELETE /sso"))]
+    #[command(add = Facts::changes("DELETE /sso", Destroys::Nothing))]
     Delete,
 }
 
@@ -75,7 +75,7 @@ impl Settings {
         Ok(SsoChange {
             issuer: self.issuer.clone(),
             client_id: self.client_id.clone(),
-            client_secret: self.client_secret_file.as_deref().map(read).transpose()?,
+            client_secret: self.client_secret_file.as_deref().map(input::secret_or_none).transpose()?,
             label: self.label.clone(),
             groups_claim: self.groups_claim.clone(),
             name_claim: self.name_claim.clone(),
@@ -84,7 +84,7 @@ impl Settings {
             admin_groups: self.admin_group.clone(),
             operator_groups: self.operator_group.clone(),
             viewer_groups: self.viewer_group.clone(),
-            ca_certificate: self.ca_file.as_deref().map(read).transpose()?,
+            ca_certificate: self.ca_file.as_deref().map(input::text).transpose()?,
             end_sessions: self.end_sessions,
         })
     }

@@ -7,7 +7,7 @@ use crate::thing::Thing;
 use crate::thing::with_field;
 use crate::units::VolumeSize;
 use anyhow::{Result, bail};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_export::Cluster;
 use cairn_nvme::config::{self, NewNamespace};
 use cairn_service::Handle;
@@ -38,7 +38,7 @@ pub enum NamespaceCommand {
         volume: String,
     },
     /// Adds a volume to a subsystem as a namespace.
-    #[command(add = Facts::changes("POST /nvme/subsystems/{name}/namespaces"))]
+    #[command(add = Facts::changes("POST /nvme/subsystems/{name}/namespaces", Destroys::Nothing))]
     Create {
         /// The subsystem.
         name: String,
@@ -56,7 +56,7 @@ pub enum NamespaceCommand {
         read_only: bool,
     },
     /// Grows the volume of a namespace. Connected hosts are notified.
-    #[command(add = Facts::changes("POST /volumes/{volume}/resize"))]
+    #[command(add = Facts::changes("POST /volumes/{volume}/resize", Destroys::Nothing))]
     Grow {
         /// The subsystem.
         name: String,
@@ -67,7 +67,7 @@ pub enum NamespaceCommand {
         size: VolumeSize,
     },
     /// Removes a namespace. Its volume is kept.
-    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}/namespaces/{id}"))]
+    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}/namespaces/{id}", Destroys::Nothing))]
     Delete {
         /// The subsystem.
         name: String,
@@ -89,7 +89,7 @@ pub enum HostCommand {
         nqn: String,
     },
     /// Allows hosts to connect to a subsystem.
-    #[command(add = Facts::changes("POST /nvme/subsystems/{name}/hosts"))]
+    #[command(add = Facts::changes("POST /nvme/subsystems/{name}/hosts", Destroys::Nothing))]
     Create {
         /// The subsystem.
         name: String,
@@ -98,7 +98,7 @@ pub enum HostCommand {
         hosts: Vec<String>,
     },
     /// Removes allowed hosts, and disconnects them.
-    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}/hosts/{nqn}"))]
+    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}/hosts/{nqn}", Destroys::Nothing))]
     Delete {
         /// The subsystem.
         name: String,

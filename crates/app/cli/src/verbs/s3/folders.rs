@@ -1,6 +1,6 @@
 //! `cairn s3 object … --recursive`: a folder of a bucket, and a directory of this host.
 
-use super::objects::{confirm_deletion, open, save, with_bucket};
+use super::objects::{open, save, with_bucket};
 use super::size_text;
 use crate::context::Context;
 use crate::exit::{self, usage};
@@ -88,7 +88,8 @@ pub fn delete(context: &Context, bucket: &str, key: &str, with_versions: bool, y
         bail!("there are no objects below {}, so nothing was deleted", escape(&place));
     }
     let noun = if with_versions { "version(s)" } else { "object(s)" };
-    confirm_deletion(&format!("{} {noun} ({}) below {place}", summary.objects, size_text(summary.bytes)), yes)?;
+    let size = size_text(summary.bytes);
+    crate::confirm::require(yes, &format!("this deletes {} {noun} ({size}) below {place}", summary.objects))?;
     let done = with_bucket(context, bucket, async |it| Ok(it.delete_folder(&folder).await?))?;
     let failed = done.kept.into_iter().map(|(key, why)| Failure { key, reason: why.to_string() }).collect();
     Ok(Tally { objects: done.deleted, failed }.report("deleted"))

@@ -1,13 +1,10 @@
 //! The options that describe a new access key.
 
-use anyhow::{Context as _, Result};
+use crate::input;
+use anyhow::Result;
 use cairn_objects::NewKey;
 use clap::Args;
-use std::io::Read;
-use std::path::{Path, PathBuf};
-
-/// More is not read of a secret or a policy.
-const FILE_SIZE_MAX: u64 = 1 << 20;
+use std::path::PathBuf;
 
 /// A key pair to import. The secret is no argument, because other users of the host can see those.
 #[derive(Args, Debug)]
@@ -44,18 +41,9 @@ pub struct NewKeyArgs {
     expires_in: Option<u64>,
 }
 
-pub fn read(path: &Path) -> Result<String> {
-    let text = if path == Path::new("-") {
-        std::io::read_to_string(std::io::stdin().take(FILE_SIZE_MAX))
-    } else {
-        std::fs::File::open(path).and_then(|file| std::io::read_to_string(file.take(FILE_SIZE_MAX)))
-    };
-    Ok(text.with_context(|| format!("read {}", path.display()))?.trim_end_matches(['\r', '\n']).to_owned())
-}
-
 impl PairArgs {
     pub fn request(&self) -> Result<NewKey> {
-        let secret_key = self.secret_file.as_deref().map(read).transpose()?;
+        let secret_key = self.secret_file.as_deref().map(input::secret).transpose()?;
         Ok(NewKey { access_key: self.access_key.clone(), secret_key, ..NewKey::default() })
     }
 }
@@ -66,7 +54,7 @@ impl NewKeyArgs {
             bucket: self.bucket.clone(),
             prefix: self.prefix.clone(),
             read_only: self.read_only,
-            policy: self.policy.as_deref().map(read).transpose()?,
+            policy: self.policy.as_deref().map(input::text).transpose()?,
             expires_in_seconds: self.expires_in,
             ..self.pair.request()?
         })

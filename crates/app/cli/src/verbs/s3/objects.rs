@@ -2,16 +2,16 @@
 
 use super::{folders, properties, size_text, time_text};
 use crate::context::{Context, block_on_config};
-use crate::exit::usage;
+use crate::exit::coded;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::verbs::clusters::or_dash;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
-use cairn_command::facts::{Facts, file_is_dash};
+use cairn_command::facts::{Destroys, Facts, file_is_dash};
 use cairn_objects::Node;
 use cairn_s3::direct::{BucketAccess, DirectError, ListQuery, ListedObject, NewLink, NewObject, ObjectName};
-use cairn_service::Local;
+use cairn_service::{Code, Local};
 use cairn_types::text::escape;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Subcommand};
@@ -63,7 +63,7 @@ pub enum ObjectCommand {
     #[command(add = Facts::READS)]
     Show(ObjectArgs),
     /// Changes the tags, the retention or the legal hold of an object.
-    #[command(add = Facts::changes("PATCH /s3/buckets/{name}/object-details"))]
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}/object-details", Destroys::Nothing))]
     Set {
         /// The object.
         #[command(flatten)]
@@ -73,7 +73,7 @@ pub enum ObjectCommand {
         change: properties::ChangeArgs,
     },
     /// Stores a file as an object, or a directory as a folder.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object", Destroys::Named))]
     Upload {
         /// The name of the bucket.
         bucket: String,
@@ -92,7 +92,7 @@ pub enum ObjectCommand {
         recursive: bool,
     },
     /// Writes an object to a new file, or a folder to a directory.
-    #[command(add = Facts::changes("GET /s3/buckets/{name}/object").data_if(file_is_dash))]
+    #[command(add = Facts::changes("GET /s3/buckets/{name}/object", Destroys::Nothing).data_if(file_is_dash))]
     Download {
         /// The object.
         #[command(flatten)]
@@ -104,7 +104,7 @@ pub enum ObjectCommand {
         recursive: bool,
     },
     /// Prints a URL with which anyone can download an object until it expires.
-    #[command(add = Facts::changes("POST /s3/buckets/{name}/links"))]
+    #[command(add = Facts::changes("POST /s3/buckets/{name}/links", Destroys::Nothing))]
     Share {
         /// The object.
         #[command(flatten)]
@@ -117,7 +117,7 @@ pub enum ObjectCommand {
         endpoint: Option<String>,
     },
     /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
-    #[command(add = Facts::changes("DELETE /s3/buckets/{name}/object"))]
+    #[command(add = Facts::changes("DELETE /s3/buckets/{name}/object", Destroys::Named))]
     Delete {
         /// The object.
         #[command(flatten)]
@@ -150,6 +150,7 @@ pub fn with_bucket<T>(context: &Context, bucket: &str, work: impl AsyncFnOnce(Bu
     });
     outcome.map_err(|error| match error.downcast_ref() {
         Some(DirectError::Invalid(why)) => MdsError::Invalid(why.clone()).into(),
+        Some(DirectError::Unconfirmed(loss)) => cairn_admin::Error::Unconfirmed(loss.clone()).into(),
         _ => error,
     })
 }
@@ -174,7 +175,9 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
             let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
             let new = NewObject { key: key.clone(), size, content_type: content_type.clone(), overwrite: *overwrite };
             let stored = with_bucket(context, bucket, async |it| match it.upload(new, input).await {
-                Err(error @ DirectError::Exists) => bail!("{error}; replace it with --overwrite"),
+                Err(error @ DirectError::Exists) => {
+                    Err(coded(Code::Exists, format!("{error}; replace it with --overwrite")))
+                }
                 stored => Ok(stored?),
             });
             Ok(Report::new(stored?, |it| println!("uploaded {}", escape(&it.key))))
@@ -202,19 +205,10 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
     }
 }
 
-/// Asks unless `yes` is given. `what` is what would be deleted.
-pub(super) fn confirm_deletion(what: &str, yes: bool) -> Result<()> {
-    match if yes { Some(true) } else { crate::confirm::ask(&format!("Delete {what}?"))? } {
-        Some(true) => Ok(()),
-        Some(false) => bail!("nothing was deleted"),
-        None => Err(usage(format!("this deletes {}; confirm with --yes", escape(what)))),
-    }
-}
-
 fn delete(context: &Context, object: &ObjectArgs, yes: bool) -> Result<Report> {
     let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
     let what = format!("{version}{} in bucket {}", object.key, object.bucket);
-    confirm_deletion(&what, yes)?;
+    crate::confirm::require(yes, &format!("this deletes {what}"))?;
     let (is_deleted, is_folder) = with_bucket(context, &object.bucket, async |it| {
         let is_deleted = it.delete(object.name(), None).await?;
         let prefix = folders::prefix_of(&object.key);
@@ -287,7 +281,7 @@ async fn copy(bucket: &BucketAccess, name: ObjectName, output: Box<dyn std::io::
 pub(super) async fn save(bucket: &BucketAccess, name: ObjectName, path: &Path) -> Result<()> {
     let failed = || format!("create {}", path.display());
     if path.symlink_metadata().is_ok() {
-        bail!("{} exists already", path.display());
+        return Err(coded(Code::Exists, format!("{} exists already", path.display())));
     }
     let partial = tempfile::Builder::new()
         .prefix(".cairn-")

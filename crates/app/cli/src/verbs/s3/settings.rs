@@ -2,18 +2,20 @@
 
 use super::objects::with_bucket;
 use super::properties::{encryption_text, mode_text};
-use super::{keys, print_fields, versioning_text};
+use super::{print_fields, versioning_text};
+use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
-use anyhow::{Result, bail};
-use cairn_command::facts::Facts;
+use anyhow::Result;
+use cairn_command::facts::{Destroys, Facts};
 use cairn_s3::direct::{
     AmazonLifecycle, BucketAccess, DirectError, Encryption, ObjectLock, RetentionMode, Rule, Settings,
 };
+use cairn_types::UniqueFields;
 use cairn_types::text::escape;
 use clap::{Args, Subcommand};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A document of a bucket.
 #[derive(Args, Debug)]
@@ -38,7 +40,7 @@ pub enum SettingsCommand {
         bucket: String,
     },
     /// Makes a bucket keep old versions, or stop making new ones.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/versioning"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/versioning", Destroys::Nothing))]
     SetVersioning {
         /// The name of the bucket.
         bucket: String,
@@ -47,13 +49,19 @@ pub enum SettingsCommand {
         state: String,
     },
     /// Replaces the lifecycle rules of a bucket by Amazon's JSON, or by `[{"prefix": "logs/", "expire_days": 30}]`.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/lifecycle"))]
-    SetLifecycle(DocumentArgs),
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/lifecycle", Destroys::More))]
+    SetLifecycle {
+        #[command(flatten)]
+        document: DocumentArgs,
+        /// Confirms the deletion of the objects that are past the new rules already.
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Replaces the policy of a bucket.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/policy"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/policy", Destroys::Nothing))]
     SetPolicy(DocumentArgs),
     /// Sets the encryption of the new objects of a bucket.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/encryption"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/encryption", Destroys::Nothing))]
     SetEncryption {
         /// The name of the bucket.
         bucket: String,
@@ -65,7 +73,7 @@ pub enum SettingsCommand {
         key: Option<String>,
     },
     /// Enables object lock for good, and sets the retention of new objects. The bucket must keep versions.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object-lock"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object-lock", Destroys::Nothing))]
     SetObjectLock {
         /// The name of the bucket.
         bucket: String,
@@ -80,7 +88,7 @@ pub enum SettingsCommand {
         yes: bool,
     },
     /// Blocks all public access to a bucket, or leaves it to its policy and its access control lists.
-    #[command(add = Facts::changes("PUT /s3/buckets/{name}/public-access"))]
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/public-access", Destroys::Nothing))]
     SetPublicAccess {
         /// The name of the bucket.
         bucket: String,
@@ -91,15 +99,17 @@ pub enum SettingsCommand {
 }
 
 pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
-    let read = |args: &DocumentArgs| args.file.as_deref().filter(|_| !args.remove).map(keys::read).transpose();
+    let read = |args: &DocumentArgs| args.file.as_deref().filter(|_| !args.remove).map(document).transpose();
     let settings = match command {
         SettingsCommand::GetConfig { bucket } => with_bucket(context, bucket, async |it| Ok(it.settings().await?)),
         SettingsCommand::SetVersioning { bucket, state } => {
             with_bucket(context, bucket, async |it| Ok(it.set_versioning(state == "enabled").await?))
         }
-        SettingsCommand::SetLifecycle(args) => {
+        SettingsCommand::SetLifecycle { document: args, yes } => {
             let rules = parse_rules(read(args)?.as_deref().unwrap_or("[]"))?;
-            with_bucket(context, &args.bucket, async |it| Ok(it.set_lifecycle(&rules).await?))
+            confirm::with_consent(*yes, |consent| {
+                with_bucket(context, &args.bucket, async |it| Ok(it.set_lifecycle(&rules, consent).await?))
+            })
         }
         SettingsCommand::SetPolicy(args) => {
             let policy = read(args)?;
@@ -114,7 +124,7 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
             with_bucket(context, bucket, async |it| Ok(it.set_encryption(encryption).await?))
         }
         SettingsCommand::SetObjectLock { bucket, mode, days, yes } => {
-            confirm_lock(bucket, *yes)?;
+            confirm::require(*yes, &format!("object lock cannot be switched off again for bucket {bucket}"))?;
             let mode_of =
                 |text: &str| if text == "compliance" { RetentionMode::Compliance } else { RetentionMode::Governance };
             let lock = ObjectLock { mode: mode.as_deref().map(mode_of), days: *days };
@@ -142,19 +152,15 @@ fn change_access(
     })
 }
 
-fn confirm_lock(bucket: &str, yes: bool) -> Result<()> {
-    let question = format!("Object lock cannot be switched off again. Set it for bucket {bucket}?");
-    match if yes { Some(true) } else { crate::confirm::ask(&question)? } {
-        Some(true) => Ok(()),
-        Some(false) => bail!("nothing was changed"),
-        None => Err(usage("object lock cannot be switched off again; confirm with --yes")),
-    }
+fn document(path: &Path) -> Result<String> {
+    Ok(crate::input::text(path)?.trim_end().to_owned())
 }
 
 /// An object is Amazon's form, and a list is ours.
 fn parse_rules(text: &str) -> Result<Vec<Rule>> {
-    let text = text.trim_start_matches('\u{feff}').trim_start();
+    let text = text.trim_start();
     let malformed = |why: String| usage(format!("the file is not a list of lifecycle rules: {why}"));
+    serde_json::from_str::<UniqueFields>(text).map_err(|error| malformed(error.to_string()))?;
     if !text.starts_with('{') {
         return serde_json::from_str::<Vec<Rule>>(text).map_err(|error| malformed(error.to_string()));
     }

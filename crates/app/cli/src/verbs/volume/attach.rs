@@ -11,7 +11,7 @@ use cairn_admin::attachments::{self, AttachOptions, Attachment, AttachmentKind};
 use cairn_attach::commands::{self, NewAttachment};
 use cairn_attach::service::release_claims;
 use cairn_attach::{Failure, Host, supervisor};
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Destroys, Facts, Mark};
 use cairn_device::Driver;
 use cairn_service::{Handle, Local};
 use clap::{Args, Subcommand, ValueEnum};
@@ -20,10 +20,10 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Subcommand, Debug)]
 pub enum AttachCommand {
     /// Makes a volume the block device /dev/cairn/NAME or the socket /run/cairn-attach/NAME, until `detach`.
-    #[command(add = Facts::changes("POST /attachments"))]
+    #[command(add = Facts::changes("POST /attachments", Destroys::Nothing))]
     Attach(AttachArgs),
     /// Removes the block device or socket of a volume, if it has one. One that is mounted or open is refused.
-    #[command(add = Facts::changes("DELETE /attachments/{host}/{volume}"))]
+    #[command(add = Facts::changes("DELETE /attachments/{host}/{volume}", Destroys::Nothing))]
     Detach(DetachArgs),
     /// Lists the attached volumes of all hosts.
     #[command(add = Facts::READS)]

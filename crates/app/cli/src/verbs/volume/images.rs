@@ -4,11 +4,12 @@ use super::settings::NewVolumeArgs;
 use super::show;
 use crate::confirm;
 use crate::context::Context;
-use crate::exit::usage;
+use crate::exit::{coded, usage};
 use crate::quote::escape;
 use crate::report::Report;
 use crate::verbs::{nbd::stop_signal, placement};
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::Code;
 use cairn_admin::images::{self, Format, Import, Input, Output, Progress, Snapshot, Subject};
 use cairn_command::facts::Mark;
 use cairn_env_real::{clock, runtime};
@@ -57,6 +58,9 @@ pub struct ImportArgs {
     /// Fails unless the input has exactly this size, so that a pipe which ends early is noticed.
     #[arg(long, value_name = "SIZE", value_parser = crate::size)]
     input_size: Option<u64>,
+    /// Imports it although it is in use, or cannot be a whole disk by its length or its partition table.
+    #[arg(long)]
+    force: bool,
     /// Prints the progress every second, also when standard error is not a terminal.
     #[arg(long)]
     progress: bool,
@@ -127,8 +131,9 @@ pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
         name: args.name.clone(),
         format: args.format.map(Format::from),
         named_format: [Format::Raw, Format::Qcow2].into_iter().find(|it| it.name() == extension(&args.file)),
+        is_forced: args.force,
         key: args.encrypt.clone(),
-        change: args.settings.change(),
+        change: args.settings.change()?,
     };
     context.with_local(async |local| {
         let meter = Meter::new(args.progress);
@@ -201,7 +206,7 @@ fn confirm_overwrite(path: &Path) -> Result<bool> {
     match confirm::ask(&format!("Overwrite {} and lose its content?", path.display()))? {
         Some(true) => Ok(true),
         Some(false) => bail!("nothing was exported"),
-        None => bail!("{} exists; add --force to overwrite it", shown(path)),
+        None => Err(coded(Code::Exists, format!("{} exists; add --force to overwrite it", shown(path)))),
     }
 }
 

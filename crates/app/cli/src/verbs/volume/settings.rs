@@ -49,7 +49,7 @@ pub struct NewVolumeArgs {
 }
 
 impl NewVolumeArgs {
-    pub(super) fn change(&self) -> VolumeChange {
+    pub(super) fn change(&self) -> Result<VolumeChange> {
         let settings = Settings {
             redundancy: self.replicas,
             encoding: self.encoding,
@@ -59,10 +59,11 @@ impl NewVolumeArgs {
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
         };
-        lists::warn_of_repeats(&self.tag.iter().map(|tag| format!("tag.{tag}")).collect::<Vec<_>>());
+        lists::refuse_repeats(&self.tag.iter().map(|tag| format!("tag.{tag}")).collect::<Vec<_>>())?;
         let tags =
             self.tag.iter().map(|word| split_tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
-        lists::warn_of_repeats(&self.qos);
+        let fast_tier = self.fast_tier.map(|tier| format!("{FAST_TIER}={tier}"));
+        lists::refuse_repeats(fast_tier.iter().chain(&self.qos))?;
         let mut qos = Qos::default();
         if let Some(tier) = self.fast_tier {
             qos.set(FAST_TIER, tier.into());
@@ -70,7 +71,7 @@ impl NewVolumeArgs {
         for word in &self.qos {
             qos = qos_setting(word).expect("the flag's parser has checked it").or(qos);
         }
-        VolumeChange { template: self.template.clone(), settings, tags: tags.chain(qos.to_tags()).collect() }
+        Ok(VolumeChange { template: self.template.clone(), settings, tags: tags.chain(qos.to_tags()).collect() })
     }
 }
 
@@ -79,16 +80,7 @@ fn failure_domain(text: &str) -> Result<FailureDomain, String> {
 }
 
 fn iops_limit(text: &str) -> Result<u64, String> {
-    let number = match text.trim().to_lowercase().as_str() {
-        "none" | "unlimited" | "off" => return Ok(0),
-        text if text.starts_with(['-', '\u{2212}']) => {
-            return Err("a limit cannot be negative; 0 removes it".to_owned());
-        }
-        text => text.strip_suffix("/s").unwrap_or(text).to_owned(),
-    };
-    let (digits, factor) = number.strip_suffix('k').map_or((&number[..], 1), |digits| (digits.trim_end(), 1000));
-    let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
-    count.ok_or_else(|| format!("`{text}` is not a number of operations per second, such as 500 or 20k"))
+    crate::units::count(text).map_err(|error| error.to_string())
 }
 
 fn bandwidth_limit(text: &str) -> Result<u64, String> {
@@ -113,6 +105,7 @@ fn qos_setting(word: &str) -> Result<Qos> {
         None => return Err(usage(format!("there is no QoS setting `{typed}`; choose one of {}", qos_keys()))),
         Some(Unit::OperationsPerSecond) => iops_limit(text),
         Some(Unit::BytesPerSecond) => bandwidth_limit(text),
+        Some(Unit::Seconds) => crate::units::seconds(text).map_err(|error| error.to_string()),
         Some(Unit::Tier) if text.trim().eq_ignore_ascii_case("none") => Ok(0),
         Some(_) => text.trim().parse().map_err(|_| format!("`{text}` is not a whole number")),
     };
@@ -125,7 +118,7 @@ fn qos_setting(word: &str) -> Result<Qos> {
 /// Parses words of the form `key=value`.
 pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
     let mut change = VolumeChange::default();
-    lists::warn_of_repeats(words);
+    lists::refuse_repeats(words)?;
     for word in words {
         let Some((typed, value)) = word.split_once('=') else {
             return Err(usage(format!("`{word}` is not key=value, as in replicas=3:2")));
@@ -133,8 +126,8 @@ pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
         let settings = &mut change.settings;
         let invalid = |why: String| usage(format!("{typed}: {why}"));
         if let Some(key) = typed.strip_prefix("tag.") {
-            lists::tag(&word["tag.".len()..])?;
-            change.tags.push((key.to_owned(), Some(value.to_owned()).filter(|value| !value.is_empty())));
+            let (key, value) = split_tag(&lists::tag(&format!("{key}={value}"))?);
+            change.tags.push((key, value.filter(|value| !value.is_empty())));
             continue;
         }
         match typed.trim().trim_start_matches('/').to_lowercase().replace('_', "-").as_str() {

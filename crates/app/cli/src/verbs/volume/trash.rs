@@ -6,16 +6,13 @@ use crate::context::Context;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::units::{self, format_seconds, format_time};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::access::Scope;
-use cairn_admin::trash::{self, Choice, RETENTION_SECONDS_MAX, TrashState, TrashedVolume};
+use cairn_admin::trash::{self, Choice, TrashState, TrashedVolume};
 use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, format_size};
 use cairn_wire::mds::VolumeInfo;
 use serde_json::json;
-
-/// Volumes that a question names.
-const NAMED_MAX: usize = 10;
 
 /// The options of `volume delete` about the trash.
 #[derive(clap::Args, Debug)]
@@ -39,22 +36,19 @@ impl TrashArgs {
 }
 
 fn retention(text: &str) -> Result<u64, String> {
-    let seconds = units::period(text, RETENTION_SECONDS_MAX).map_err(|error| error.to_string())?;
+    let seconds = units::retention(text).map_err(|error| error.to_string())?;
     trash::check_retention(seconds).map(|()| seconds).map_err(|error| error.to_string())
 }
 
 pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &TrashArgs, yes: bool) -> Result<Report> {
     let name = escape(&info.name);
     let time = format_seconds(seconds);
-    if !yes {
-        match confirm::ask(&format!("Move volume {} ({}) to the trash for {time}?", info.name, format_size(info.size)))?
-        {
-            Some(true) => {}
-            Some(false) => bail!("nothing was deleted"),
-            // For a script, the option is the confirmation.
-            None if args.trash || args.keep_for.is_some() => {}
-            None => bail!("deleting volume {name} destroys its data after {time} in the trash; confirm with --yes"),
-        }
+    let size = format_size(info.size);
+    let consequence = format!("deleting volume {name} destroys its data ({size}) after {time} in the trash");
+    if args.trash || args.keep_for.is_some() {
+        confirm::on_terminal(yes, &consequence)?;
+    } else {
+        confirm::require(yes, &consequence)?;
     }
     context.with_local(async |local| Ok(trash::put(local, info.volume, seconds).await?))?;
     eprintln!("volume {name} is in the trash for {time}; `cairn volume restore {}` brings it back", info.volume.0);
@@ -133,14 +127,7 @@ pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<Re
     Ok(Report::json(json!({"ok": true, "purged": purged})).compact())
 }
 
-fn confirm_purge(mut names: Vec<String>) -> Result<()> {
-    let others = names.len().saturating_sub(NAMED_MAX);
-    names.truncate(NAMED_MAX);
-    names.extend((others > 0).then(|| format!("and {others} more")));
-    let names = names.join(", ");
-    match confirm::ask(&format!("Delete {names} for good, with all data and snapshots?"))? {
-        Some(true) => Ok(()),
-        Some(false) => bail!("nothing was purged"),
-        None => bail!("a purge destroys the data of {}; confirm with --yes", escape(&names)),
-    }
+fn confirm_purge(names: Vec<String>) -> Result<()> {
+    let items = names.into_iter().map(|name| format!("{name} with its snapshots"));
+    confirm::require(false, &cairn_admin::destruction::loss("a purge", items).to_string())
 }
