@@ -396,7 +396,7 @@ fn mistakes_are_refused_with_their_reason() {
     let mut node = Node::new(scratch.path(), "etc");
     let words = ["make-mds", "-I", "-p", "-a", &addrs[0], "-r", "mds1"];
     node.with_password(&words, "short\n").must_fail("a short password", 2, "use at least 8");
-    node.with_password(&words, "").must_fail("no password", 1, "no password on standard input");
+    node.with_password(&words, "").must_fail("no password", 2, "standard input is empty");
     first_mds(&mut node, &addrs[0]);
     let stranger = Node::new(scratch.path(), "etc-new");
     stranger.cairn(&["stat"]).must_fail("an unknown cluster", 1, "cluster hand is not known on this host");

@@ -149,31 +149,27 @@ fn input_with_two_readings_is_refused_or_warned_of() {
     for (line, choices) in [
         ("policy create amb --every 1M --keep last=12", "write 1m or 1months"),
         ("policy create amb --keep daily=30,daily=7", "either daily=30 or daily=7"),
-        ("policy create amb --keep daily=2 --tag web,db", "give each tag separately"),
+        ("policy create amb --keep daily=2 --tag web,db", "give each separately"),
         ("metrics retention --per-minute 24M", "write 24m or 24months"),
         ("volume set amb-1 bandwidth-limit=1Gb/s", "119M for so many bits, or 1G for so many bytes"),
         ("volume create amb-3 1M --bandwidth-limit 100Mbit", "for so many bits"),
         ("template create amb bandwidth-limit=1Gbps", "for so many bits"),
         ("volume move amb-1 --to other --bandwidth-limit 1Gb/s", "for so many bits"),
+        ("volume set amb-1 bandwidth-limit=200mb/s", "for so many bits"),
+        ("volume set amb-1 iops-limit=5 iops-limit=7", "as `5` and as `7`"),
+        ("volume set amb-1 tag.env=prod,team=db", "one tag or several"),
+        ("volume create amb-4 1M --tag env=a --tag env=b", "as `a` and as `b`"),
+        ("volume create amb-5 1.500M", "or 1500M"),
+        ("token create amb --role viewer --expires-in 3M", "3m or 3months"),
+        ("token create amb-days --role viewer --expires-in 90", "90s, 90m, 90h or 90d"),
+        ("s3 user create amb --max-size 100", "100B, 100M"),
+        ("policy create amb --every 15 --keep last=2 --tag amb --dry-run", "15s, 15m"),
         ("snapshot create --group amb-1 amb-2", "`--group amb-1 amb-2 --name NAME`"),
     ] {
         run(&cluster, line).must_fail(line, 2, choices);
     }
     assert_eq!(json_of(&cluster, "snapshot create --group amb-1 amb-2 --name amb-2").as_array().map(Vec::len), Some(2));
-    for (line, doubt) in [
-        ("snapshot create amb-2 amb-1", "is also a volume"),
-        ("volume set amb-1 bandwidth-limit=200mb/s", "is taken as bytes per second"),
-        ("volume set amb-1 iops-limit=5 iops-limit=7", "`7` is used"),
-        ("volume set amb-1 tag.env=prod,team=db", "is one tag"),
-        ("volume create amb-4 1M --tag env=a --tag env=b", "`b` is used"),
-        ("volume create amb-5 1.500M", "write 1500M"),
-        ("token create amb --role viewer --expires-in 3M", "M is taken as minutes"),
-        ("token create amb-days --role viewer --expires-in 90", "write 90s for that, or 90d"),
-        ("s3 user create amb --max-size 100", "`100` is taken as bytes"),
-        ("policy create amb --every 15 --keep last=2 --tag amb --dry-run", "is taken as seconds"),
-    ] {
-        says(&cluster, line, &[doubt]);
-    }
+    says(&cluster, "snapshot create amb-2 amb-1", &["is also a volume"]);
 }
 
 #[test]
@@ -187,9 +183,9 @@ fn a_change_of_retention_counts_the_snapshots_that_it_deletes() {
     let mut policy = json_of(&cluster, "policy info kept")["policy"].clone();
     policy["keep"]["last"] = json!(1);
     assert_eq!(Api::of(&cluster).put("/policies/kept?dry_run=true", policy).expect(200)["expired"], 4);
-    says(&cluster, "policy set kept --keep last=3 --dry-run", &["deletes 2 existing snapshot(s)"]);
+    says(&cluster, "policy set kept --keep last=3 --dry-run", &["delete 2 existing snapshot(s)"]);
     assert_eq!((count(), json_of(&cluster, "policy info kept")["policy"]["keep"]["last"].clone()), (5, json!(9)));
-    says(&cluster, "policy set kept --keep last=2", &["keeping last=2 in place of last=9 deletes 3 existing"]);
+    says(&cluster, "policy set kept --keep last=2 --yes", &["keeping last=2 in place of last=9 destroys 3 existing"]);
     poll("that many are deleted", HANGS, || (count() == 2).then_some(()));
     is_quiet(&cluster, "policy delete kept");
 }

@@ -223,10 +223,8 @@ impl Search<'_> {
             let identity = cairn_hosts::units::mds_identity(&dir);
             identity.filter(|it| self.context.name().is_ok_and(|name| name == it.cluster_name)).map(|it| json!(it.id))
         } else {
-            let host = self.word("host_id").unwrap_or(self.context.host()?.to_string());
-            let is_it = |cs: &Value| cs["host_id"] == host && cs["repository"].as_str().map(Path::new) == Some(&dir);
-            let listed = self.items("cs list", [])?.into_iter().find(is_it);
-            listed.filter(|_| dir.join("cs.conf").exists()).map(|cs| cs["id"].clone())
+            let identity = cairn_cs::repository::read_identity(&dir).ok();
+            identity.filter(|it| self.context.name().is_ok_and(|name| name == it.cluster_name)).map(|it| json!(it.cs))
         };
         Ok(id.map(|id| Report::json(json!({"id": id, "repository": dir.to_string_lossy()}))))
     }

@@ -1,9 +1,10 @@
 //! The configuration parameters of the cluster.
 
 use crate::destruction::Consent;
-use crate::{Error, Result};
+use crate::{Error, Result, events};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
+use cairn_types::Timestamp;
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::parameters::{self, PARAMETERS};
@@ -50,13 +51,18 @@ pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
 /// As [`set`], for an operator, who must confirm that the audit log loses events.
 #[boxed]
 pub async fn change(client: &LocalClient, pairs: Vec<(String, String)>, consent: Consent) -> Result<()> {
-    let present = list(client).await?;
-    let loss = |(key, value): &(String, String)| {
-        let old = present.iter().find(|old| old.key == key && key.starts_with("mds.audit."))?;
-        let is_lower = (old.min..old.value).contains(&value.parse().ok()?);
-        is_lower.then(|| format!("the audit events beyond {key}={value}"))
-    };
-    consent.check("a lower limit", pairs.iter().filter_map(loss))?;
+    for (key, value) in pairs.iter().filter(|(key, _)| key.starts_with("mds.audit.")) {
+        let old = list(client).await?.into_iter().find(|old| old.key == key);
+        let lower = value.parse().ok().filter(|value| old.is_some_and(|old| (old.min..old.value).contains(value)));
+        let Some(limit) = lower else { continue };
+        let Some(oldest) = events::search(client, None, false, 1, events::is_audit).await?.0.pop() else { continue };
+        // Both are upper bounds: other events have numbers too, and the retention counts only running time.
+        let reach = match key.as_str() {
+            "mds.audit.kept" => events::newest_number(client).await? - oldest.number,
+            _ => cairn_env_real::clock::wall().saturating_since(Timestamp::from_nanos(oldest.wall_ns)).as_secs(),
+        };
+        consent.check(format!("{key}={value}"), (reach > limit).then(|| "the oldest audit events".to_owned()))?;
+    }
     set(client, pairs).await
 }
 

@@ -114,7 +114,7 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     content[MIB..MIB + 4096].fill(7);
     disk.nbd.write_at(&content[MIB..MIB + 4096], MIB as u64).expect("write");
     // The resynchronization of this side must pass a quota that is used up.
-    a.done("set-config gen.capacity_quota=1");
+    a.done("set-config gen.capacity_quota=1B");
     let has_taken_over = || b.mirror()["role"] == "primary";
     // A stalled machine can end the round just before the freeze. Then no failover is due, and it is tried again.
     let (frozen, begun) = poll("the secondary takes over", HANGS, || {

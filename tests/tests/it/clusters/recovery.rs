@@ -84,7 +84,7 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     b.attach("root").write(&mut root, 2 * MIB..11 * MIB);
     // A quota that is used up refuses a new replication, but not data that returns.
     b.volume("other", MIB);
-    a.done("set-config gen.capacity_quota=1");
+    a.done("set-config gen.capacity_quota=1B");
     b.refused(&format!("replication create other --to {A} --every 1h"), "capacity quota");
     b.done("replication failback root");
     a.assert_content("root", &root);

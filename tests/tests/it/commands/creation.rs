@@ -21,7 +21,7 @@ const SET_UP: [&str; 31] = [
     "backup target create t %/t",
     "backup create v",
     "backup create --metadata",
-    "backup policy create b --keep daily=1",
+    "backup policy create b --keep daily=1 --tag none",
     "iscsi account create --user chap --secret-file %/secret",
     "iscsi create --name i",
     "iscsi lun create --target i --volume w",

@@ -5,8 +5,8 @@ use cairn_tests::process::{HANGS, poll};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// It needs a peer, so `clusters::succession` has it.
-const REPLICATION: &str = "POST /replications";
+/// The first needs a peer, so `clusters::succession` has it. The second needs days of samples, so a unit test has it.
+const ELSEWHERE: [&str; 2] = ["POST /replications", "PATCH /metrics/retention"];
 
 struct Case {
     route: &'static str,
@@ -69,21 +69,12 @@ fn cases() -> Vec<Case> {
         },
         Case {
             route: "PATCH /config",
-            set_up: "config set mds.audit.retention=100d",
+            set_up: "config set mds.audit.retention=1h",
             path: "/config",
-            body: json!({"values": {"mds.audit.retention": 864_000}}),
-            command: "config set mds.audit.retention=10d",
+            body: json!({"values": {"mds.audit.kept": 1000}}),
+            command: "config set mds.audit.kept=1k",
             loss: "audit events",
             state: ("config list", ""),
-        },
-        Case {
-            route: "PATCH /metrics/retention",
-            set_up: "metrics retention --per-second 8d",
-            path: "/metrics/retention",
-            body: json!({"per_second_seconds": 86_400}),
-            command: "metrics retention --per-second 1d",
-            loss: "samples of a second",
-            state: ("metrics retention", "/per_second_seconds"),
         },
         Case {
             route: "DELETE /s3/buckets/{name}/folder",
@@ -150,7 +141,7 @@ fn whatever_destroys_more_than_it_names_lists_that_and_waits_for_a_confirmation(
         }
     }
     let cases = cases();
-    assert_eq!(declared, cases.iter().map(|case| case.route).chain([REPLICATION]).map(str::to_owned).collect());
+    assert_eq!(declared, cases.iter().map(|case| case.route).chain(ELSEWHERE).map(str::to_owned).collect());
     scene.save("later", r#"[{"expire_days": 30}]"#);
     scene.save("past", r#"[{"expire_date": 86400}]"#);
     for (index, case) in cases.iter().enumerate() {
@@ -160,6 +151,10 @@ fn whatever_destroys_more_than_it_names_lists_that_and_waits_for_a_confirmation(
                 scene.done("backup policy run b");
                 scene.json("backup list v").get(2).map(drop)
             });
+        }
+        if case.route == "PATCH /config" {
+            let audited = || (0..130).for_each(|_| drop(scene.api.put("/kv?key=k", json!({"value": "v"})).expect(200)));
+            std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(audited))));
         }
         check(&scene, case, index % 2 == 0);
     }

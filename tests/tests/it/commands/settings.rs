@@ -123,7 +123,7 @@ fn check(scene: &Scene, show: &str, field: &str, change: impl FnOnce()) {
     let split = || {
         let mut all = scene.json(show);
         // These follow from the settings, or from the time.
-        for name in ["status", "next_run_ns"] {
+        for name in ["destination", "effective_limits", "next_run_ns", "status"] {
             all.as_object_mut().unwrap().remove(name);
         }
         let (parent, name) = field.rsplit_once('/').unwrap();

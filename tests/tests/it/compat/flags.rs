@@ -60,6 +60,9 @@ fn facts_of(command: &str, help: &str) -> Vec<String> {
         let value = if typed.contains('<') { " VALUE" } else { "" };
         let names = typed.split([' ', ',']).filter(|word| word.starts_with('-')).chain(aliases(&description));
         facts.extend(names.flat_map(|name| value_facts(format!("{command}: {name}{value}"), &description)));
+        // It can still be given without a value.
+        let switch = typed.split(' ').find_map(|word| word.strip_suffix("[=<BOOL>]"));
+        facts.extend(switch.map(|name| format!("{command}: {name}")));
     }
     facts
 }

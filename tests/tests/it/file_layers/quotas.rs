@@ -104,7 +104,7 @@ fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
     assert!(df(&dir)[0] > 5 << 20 && !done(&cluster, "get-attr q").contains("quota"));
 
     refused(&cluster, "set-attr q/clone quota-bytes=1G", "not a directory");
-    refused(&cluster, "set-attr q quota-bytes=10", "holds no file");
+    refused(&cluster, "set-attr q quota-bytes=10B", "holds no file");
     refused(&cluster, "set-attr -R q quota-files=10", "without -R");
 }
 

@@ -227,7 +227,7 @@ fn folders_are_copied_whole_and_deleted_as_they_were_seen(cluster: &Cluster, api
     api.delete(&object("dir/a.txt", "&etag=other")).expect_problem(412, "changed");
     api.get(&format!("{BUCKET}/archive?prefix=dir/")).expect_problem(409, "refused");
     cluster.cairn(&["s3", "object", "delete", "files", "dir/", "-y"]).must_fail("delete", 1, "--recursive");
-    assert_eq!(api.delete(&folder).expect(200)["objects"], 3);
+    assert_eq!(api.delete(&format!("{folder}&confirm=true")).expect(200)["objects"], 3);
     assert_eq!(keys(api, "prefix=dir&recursive=true"), ["dir-old/a"]);
     api.delete(&folder).expect_problem(404, "not_found");
     assert_eq!(api.delete(&object("dir/a.txt", "")).header("cairn-deleted"), "0");
@@ -248,7 +248,8 @@ fn a_bucket_encrypts_and_retains_its_new_objects(api: &Api) {
     api.get(&format!("{details}&version={}", shown["version"].as_str().expect("the id of its version"))).expect(200);
     // The marker stays with the version that it hides.
     api.delete(&object("held/a", "")).expect(204);
-    let refusal = api.delete(&format!("{BUCKET}/folder?prefix=held/&versions=true")).expect_problem(409, "refused");
+    let refusal =
+        api.delete(&format!("{BUCKET}/folder?prefix=held/&versions=true&confirm=true")).expect_problem(409, "refused");
     assert!(refusal.starts_with("0 of 2 objects were deleted"), "{refusal}");
 }
 

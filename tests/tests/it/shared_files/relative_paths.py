@@ -16,7 +16,7 @@ os.chdir(A)
 own_path = json.loads(subprocess.check_output(["cairn", "directory", "show", ".", "-o", "json"]))["path"]
 os.makedirs("only-here")
 result = delete("only-here")
-assert result.returncode == 1 and "could mean" in result.stderr, result
+assert result.returncode == 2 and "could mean" in result.stderr, result
 for path in ("./only-here", f".{own_path}", f"{A}{own_path}"):
     os.makedirs(path, exist_ok=True)
     result = delete(path)

@@ -19,7 +19,6 @@ impl BucketPage {
     /// Unless it is a complete listing. To miss a name could hide a backup, whose objects would then be deleted.
     pub fn parse(text: &str) -> Result<Self, DecodeError> {
         const DEPTH_MAX: usize = 8;
-        let text = text.trim_start_matches('\u{feff}');
         let mut reader = quick_xml::Reader::from_str(text);
         let mut page = Self::default();
         let mut is_truncated = false;

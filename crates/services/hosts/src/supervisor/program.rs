@@ -66,12 +66,16 @@ impl Program {
                 command.arg(format!("{dir}/{cluster}-{hour:02}.cairn"))
             }
             template => {
-                let settings = match std::fs::read_to_string(config_dir().join(format!("{template}-{cluster}.conf"))) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-                    read => read?,
-                };
+                let settings =
+                    match cairn_types::text::read_file(&config_dir().join(format!("{template}-{cluster}.conf"))) {
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+                        read => read?,
+                    };
                 let arguments = settings.lines().find_map(|line| line.strip_prefix("ARGUMENTS="));
-                command.args(arguments.unwrap_or_default().split_whitespace())
+                let words = shlex::split(arguments.unwrap_or_default());
+                let words = words.ok_or_else(|| io::Error::other("ARGUMENTS has a quote that is not closed"))?;
+                // As systemd does, it splits the value after its quotes are gone.
+                command.args(words.iter().flat_map(|word| word.split_whitespace()))
             }
         };
         Ok(Some(command))

@@ -2,10 +2,12 @@
 
 use super::archive::{INDEX_SLOTS, Limit, RING_SIZE};
 use super::segment::Tier;
+use super::{History, Usage};
 use cairn_admin::Local;
 use cairn_admin::destruction::Consent;
 use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store};
+use cairn_types::format_size;
 use cairn_types::format_size;
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +59,8 @@ impl Settings {
     pub async fn change(store: &Store, given: &Self, reset: bool, consent: Consent) -> cairn_admin::Result<Self> {
         let pool = async |local: Local| Ok::<_, Error>(crate::allocatable(&local.cluster).await?);
         let capacity = store.handle().run(pool).await?.capacity;
+        // A history that cannot be read must not keep its settings from being changed.
+        let stored = History::new(store.handle().clone()).usage().await.unwrap_or_default();
         let change = |old: Option<Self>| {
             let present = old.unwrap_or_default();
             let old = if reset { Self::default() } else { present };
@@ -66,23 +70,28 @@ impl Settings {
                 per_minute_seconds: given.per_minute_seconds.or(old.per_minute_seconds),
             };
             new.validate().map_err(|error| cairn_admin::Error::Invalid(error.to_string()))?;
-            consent.check("keeping less history", new.losses_from(&present, capacity)).map(|()| Some(new))
+            consent.check("keeping less history", new.losses_from(&present, &stored, capacity)).map(|()| Some(new))
         };
         Ok(store.update(Self::KEY, change).await?.unwrap_or_default())
     }
 
-    fn losses_from(&self, old: &Self, capacity: u64) -> impl Iterator<Item = String> {
+    /// What `old` keeps of the `stored` history, and these settings do not. No space only stops the recording.
+    fn losses_from(&self, old: &Self, stored: &[Usage], capacity: u64) -> Vec<String> {
+        let now = cairn_env_real::clock::wall().as_secs();
         let space = self.space(capacity);
+        let is_too_large =
+            (1..old.space(capacity)).contains(&space) && stored.iter().map(|tier| tier.bytes).sum::<u64>() > space;
+        let mut losses =
+            Vec::from_iter(is_too_large.then(|| format!("the oldest samples beyond {}", format_size(space))));
         let (seconds, minutes) = self.retention();
         let (old_seconds, old_minutes) = old.retention();
-        [
-            (space < old.space(capacity))
-                .then(|| format!("the oldest samples beyond {}", cairn_types::format_size(space))),
-            (seconds < old_seconds).then(|| format!("the samples of a second that are older than {seconds} s")),
-            (minutes < old_minutes).then(|| format!("the samples of a minute that are older than {minutes} s")),
-        ]
-        .into_iter()
-        .flatten()
+        for (step, kept, before) in [(1, seconds, old_seconds), (60, minutes, old_minutes)] {
+            let oldest = stored.iter().find(|tier| tier.step == step).and_then(|tier| tier.oldest);
+            if kept < before && oldest.is_some_and(|oldest| oldest + kept < now) {
+                losses.push(format!("the samples in steps of {step} s that are older than {kept} s"));
+            }
+        }
+        losses
     }
 
     /// The space in force. With `CAIRN_METRICS_HISTORY=off` the default is zero.
@@ -124,5 +133,22 @@ impl Settings {
             bytes: space.saturating_sub(OVERHEAD) / 100 * SHARES[tier as usize],
             segments: (if tier == Tier::Seconds { seconds } else { minutes }).div_ceil(tier.span()).min(INDEX_SLOTS),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lower_limit_is_a_loss_only_if_samples_lie_beyond_it() {
+        let oldest = Some(cairn_env_real::clock::wall().as_secs() - 3 * DAY);
+        let stored = [Usage { step: 1, bytes: 20 << 20, oldest }];
+        let count = |space_bytes, per_second_seconds| {
+            let old = Settings { space_bytes: Some(1 << 30), ..Settings::default() };
+            Settings { space_bytes, per_second_seconds, ..old }.losses_from(&old, &stored, 0).len()
+        };
+        assert_eq!([count(Some(32 << 20), Some(4 * DAY)), count(Some(0), None)], [0, 0]);
+        assert_eq!([count(Some(16 << 20), None), count(Some(16 << 20), Some(2 * DAY))], [1, 2]);
     }
 }

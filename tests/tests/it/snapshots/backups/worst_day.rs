@@ -36,7 +36,7 @@ fn a_policy_notices_lost_objects_and_deletes_only_what_it_has_announced() {
     refused(&cluster, &format!("backup delete {}", ids[0]), 1, "is protected");
     assert_eq!(json(&cluster, "backup policy set p --keep last=1 --dry-run")["impact"]["expired"], 4);
     assert_eq!(json(&cluster, "backup policy show p")["policy"]["keep"]["last"], 9);
-    assert!(run(&cluster, "backup policy set p --keep last=1").text().contains("deletes 4 existing backup(s)"));
+    assert!(run(&cluster, "backup policy set p --keep last=1 --yes").text().contains("destroys 4 existing backup(s)"));
     run_policy(&cluster);
     assert_eq!(field(&cluster, "protected"), json!([true, false]));
     assert_eq!(field(&cluster, "verified"), json!(["failed", null]), "the deletion has noticed it");
