@@ -5,6 +5,7 @@ use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS};
 use serde_json::{Value, json};
+use std::io::BufRead;
 
 /// The code and the text of each audit event that has `part`, oldest first.
 fn audited(api: &Api, part: &str) -> Vec<String> {
@@ -192,13 +193,11 @@ fn the_audit_log_outlasts_other_events_and_reaches_a_syslog_server_that_was_down
     process::poll("the failure is shown", HANGS, || api.get("/syslog").expect(200)["error"].as_str().map(drop));
     let server = std::net::TcpListener::bind(&address).expect("listen");
     server.set_nonblocking(true).expect("set the mode");
-    let mut received = String::new();
-    process::poll("all is sent", HANGS, || {
-        if let Ok((stream, _)) = server.accept() {
-            received += &std::io::read_to_string(stream).expect("read");
-        }
-        api.get("/syslog").expect(200)["waiting_since_ns"].is_null().then_some(())
-    });
+    // A proxy without a server takes the events, and closes in good order.
+    let accept = || std::io::BufReader::new(process::poll("it connects", HANGS, || server.accept().ok()).0);
+    assert!(accept().fill_buf().is_ok_and(|bytes| !bytes.is_empty()));
+    let lines = accept().lines().take(4).map(|line| line.expect("read") + "\n");
+    let received = String::from_iter(lines);
     let parts = ["event syslog", "payroll", "config set"];
     assert_eq!(parts.map(|part| received.matches(part).count()), [1, 1, 2], "{received}");
     assert!(received.lines().all(|line| line.starts_with("<85>1 ")), "{received}");

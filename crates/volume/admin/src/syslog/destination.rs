@@ -1,27 +1,19 @@
 //! A syslog server, and the messages that it gets.
 
 use crate::{Error, Result};
-use cairn_env_real::runtime;
 use cairn_types::Timestamp;
 use cairn_wire::mds::{ClusterEvent, Severity};
-use std::io;
 use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 
 const PORT_DEFAULT: u16 = 514;
 const HOST_SIZE_MAX: usize = 253;
-const LOCAL_SOCKET: &str = "/dev/log";
+pub(super) const LOCAL_SOCKET: &str = "/dev/log";
 const APP_NAME: &str = "cairn-audit";
 /// RFC 5424, section 6.2.1.
 const FACILITY_AUTHPRIV: u8 = 10;
 const SEVERITY_WARNING: u8 = 4;
 const SEVERITY_NOTICE: u8 = 5;
-const SEND_TIME_MAX: Duration = Duration::from_secs(20);
-/// A burst of datagrams would overflow the receiver's buffer.
-const DATAGRAM_PAUSE: Duration = Duration::from_millis(1);
 
 /// A network address is a host and a port.
 #[derive(Debug)]
@@ -49,17 +41,9 @@ impl Destination {
         })
     }
 
-    pub(super) async fn send(&self, cluster: &str, events: &[ClusterEvent]) -> io::Result<()> {
+    pub(super) fn messages(&self, cluster: &str, events: &[ClusterEvent]) -> Vec<String> {
         let host = cairn_client::cluster::host_name();
-        let messages = Vec::from_iter(events.iter().map(|event| self.message(&host, cluster, event)));
-        let sending = async {
-            match self {
-                Self::Local => send_local(&messages).await,
-                Self::Tcp(address) => send_tcp(address, &messages).await,
-                Self::Udp(address) => send_udp(address, &messages).await,
-            }
-        };
-        runtime::timeout(SEND_TIME_MAX, sending).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        events.iter().map(|event| self.message(&host, cluster, event)).collect()
     }
 
     /// The metadata servers have replaced the control characters of the text, so it cannot forge a line.
@@ -98,38 +82,6 @@ fn with_port(address: &str) -> Option<String> {
         None => host.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter)),
     };
     (is_valid && (1..=HOST_SIZE_MAX).contains(&host.len())).then(|| format!("{host}:{port}"))
-}
-
-async fn send_local(messages: &[String]) -> io::Result<()> {
-    let socket = UnixDatagram::unbound()?;
-    socket.connect(LOCAL_SOCKET).map_err(|error| io::Error::new(error.kind(), format!("{LOCAL_SOCKET}: {error}")))?;
-    for message in messages {
-        socket.send(message.as_bytes()).await?;
-    }
-    Ok(())
-}
-
-/// One message a line: RFC 6587, section 3.4.2.
-async fn send_tcp(address: &str, messages: &[String]) -> io::Result<()> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.write_all((messages.join("\n") + "\n").as_bytes()).await?;
-    stream.shutdown().await?;
-    // Syslog has no acknowledgment, but a server closes its side only when it has read everything.
-    match stream.read(&mut [0]).await? {
-        0 => Ok(()),
-        _ => Err(io::Error::other("the server has answered, so it does not speak plain syslog")),
-    }
-}
-
-async fn send_udp(address: &str, messages: &[String]) -> io::Result<()> {
-    let server = tokio::net::lookup_host(address).await?.min().ok_or(io::ErrorKind::NotFound)?;
-    let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
-    socket.connect(server).await?;
-    for message in messages {
-        socket.send(message.as_bytes()).await?;
-        runtime::sleep(DATAGRAM_PAUSE).await;
-    }
-    socket.take_error()?.map_or(Ok(()), Err)
 }
 
 #[cfg(test)]

@@ -2,12 +2,14 @@
 //! no outage of the server skips an event. Format: `docs/formats/management.md`.
 
 mod destination;
+mod link;
 
-use crate::{Error, Local, Result, events, keys};
+use crate::{Local, Result, events, keys};
 use cairn_env_real::runtime;
 use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Handle, Leadership, Record, Store};
 use destination::Destination;
+use link::{CONFIRMATION_TIME, Link};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -22,6 +24,9 @@ struct SyslogRecord {
     destination: String,
     /// No audit event up to this number is left to send.
     position: u64,
+    /// The events up to this number are sent, but those after `position` may have to be sent again.
+    #[serde(default)]
+    sent: u64,
     #[serde(default)]
     error: Option<String>,
 }
@@ -43,8 +48,8 @@ pub struct AuditSyslog {
 #[boxed]
 pub async fn status(local: &Local) -> Result<AuditSyslog> {
     let Some(stored) = keys::store(local).get::<SyslogRecord>(KEY).await? else { return Ok(AuditSyslog::default()) };
-    let SyslogRecord { destination, position, error } = stored.value;
-    let (waiting, _) = events::search(&local.client, Some(position), false, 1, events::is_audit).await?;
+    let SyslogRecord { destination, position, sent, error } = stored.value;
+    let (waiting, _) = events::search(&local.client, Some(position.max(sent)), false, 1, events::is_audit).await?;
     let waiting_since_ns = waiting.first().map(|event| event.wall_ns);
     Ok(AuditSyslog { destination: Some(destination), waiting_since_ns, error })
 }
@@ -63,7 +68,7 @@ pub async fn set(local: &Local, destination: &str) -> Result<()> {
         Some(stored) => stored.value.position,
         None => events::newest_number(&local.client).await?,
     };
-    store.commit(Batch::new().put(KEY, &SyslogRecord { destination, position, error: None })).await?;
+    store.commit(Batch::new().put(KEY, &SyslogRecord { destination, position, sent: position, error: None })).await?;
     Ok(())
 }
 
@@ -114,43 +119,57 @@ impl Sender<'_> {
     async fn follow(&self, leadership: &Leadership) -> Result<()> {
         let Some(first) = self.store.get::<SyslogRecord>(KEY).await? else { return Ok(()) };
         let mut record = first.value;
+        let mut link = Link::new(Destination::parse(&record.destination)?, record.position);
         while let Some(stored) = self.store.get::<SyslogRecord>(KEY).await?
             && stored.value.destination == record.destination
         {
-            let before = record.position;
-            let sent = self.duty.step(self.send_next(&mut record)).await;
-            record.error = sent.as_ref().err().map(Error::to_string);
-            if matches!(sent, Ok(1..)) || record.error != stored.value.error {
+            let before = link.sent();
+            let step = self.duty.begin_step();
+            let advanced = self.advance(&mut link, CONFIRMATION_TIME).await;
+            drop(step);
+            record.position = link.confirmed();
+            record.sent = if advanced.is_ok() { link.sent() } else { link.confirmed() };
+            let is_at_end = link.sent() - before < u64::from(BATCH_MAX);
+            if let Err(error) = &advanced {
+                record.error = Some(error.to_string());
+            } else if link.has_delivered() || (link.is_idle() && is_at_end) {
+                // A proxy takes every write, so only a confirmation ends a failure.
+                record.error = None;
+                self.duty.note_success("");
+            }
+            if !matches!(advanced, Ok(false)) || record.error != stored.value.error {
                 match self.store.commit(leadership.batch().expect(KEY, stored.revision).put(KEY, &record)).await {
                     Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
-            sent?;
-            if record.position - before < u64::from(BATCH_MAX) {
+            advanced?;
+            if is_at_end {
                 runtime::sleep(PERIOD).await;
             }
         }
         // The audit event of this change is logged just after it, and the old server should receive that too.
         runtime::sleep(PERIOD).await;
-        if let Err(error) = self.send_next(&mut record).await {
+        if let Err(error) = self.advance(&mut link, Duration::ZERO).await {
             tracing::warn!("the former syslog server has not got its last events: {error}");
         }
         Ok(())
     }
 
-    /// Sends the audit events in the next page of the log, and returns how many there were.
-    async fn send_next(&self, record: &mut SyslogRecord) -> Result<usize> {
-        let mut page = events::after(&self.local.client, record.position, BATCH_MAX).await?;
-        let end = page.last().map_or(record.position, |event| event.number);
+    /// Sends the audit events in the next page of the log, and confirms those of the given age. Returns whether there
+    /// were any of either.
+    async fn advance(&self, link: &mut Link, confirmation_time: Duration) -> Result<bool> {
+        let mut page = events::after(&self.local.client, link.sent(), BATCH_MAX).await?;
+        let end = page.last().map_or(link.sent(), |event| event.number);
         page.retain(events::is_audit);
-        if !page.is_empty() {
-            let destination = Destination::parse(&record.destination)?;
-            let sent = destination.send(self.cluster, &page).await;
-            sent.map_err(|error| cairn_export::Error::Failed(format!("send to {destination}: {error}")))?;
-        }
-        record.position = end;
-        Ok(page.len())
+        let messages = link.destination.messages(self.cluster, &page);
+        let transfer = async {
+            link.send(&messages, end).await?;
+            link.confirm(confirmation_time).await
+        };
+        let has_confirmed = transfer.await;
+        let failed = |error| cairn_export::Error::Failed(format!("send to {}: {error}", link.destination));
+        Ok(has_confirmed.map_err(failed)? || !messages.is_empty())
     }
 }
 
@@ -162,6 +181,6 @@ mod tests {
     fn a_stored_record_is_read() {
         let record: SyslogRecord =
             serde_json::from_str(r#"{"destination":"local","position":7,"error":null}"#).unwrap();
-        assert_eq!(record, SyslogRecord { destination: "local".to_owned(), position: 7, error: None });
+        assert_eq!(record, SyslogRecord { destination: "local".to_owned(), position: 7, sent: 0, error: None });
     }
 }
