@@ -370,6 +370,12 @@ groups:
         annotations:
           summary: "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # protection-missing
+      - alert: CairnProtectionMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="protection-missing"})
+        annotations:
+          summary: "A policy's source has no whole backup, or the volumes of a replicated machine share no recovery point."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # drain-stalled
       - alert: CairnDrainStalled
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="drain-stalled"})

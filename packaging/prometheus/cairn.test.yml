@@ -966,6 +966,24 @@ tests:
             exp_annotations:
               summary: "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."
               command: "cairn -c bad explain backup-failed"
+  - name: CairnProtectionMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="protection-missing",rule="protection-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="protection-missing",rule="protection-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnProtectionMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnProtectionMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "protection-missing"}
+            exp_annotations:
+              summary: "A policy's source has no whole backup, or the volumes of a replicated machine share no recovery point."
+              command: "cairn -c bad explain protection-missing"
   - name: CairnDrainStalled
     interval: 1m
     input_series:

@@ -17,7 +17,7 @@ from procedures import Site, ask
 # The kinds that only read. Those that have no variable are run as the source spells them.
 READING = re.compile(
     r"cairn (explain.*|(event|job) list .*|.* (list|status|log|trash|moves|gateways|--help))"
-    r"|cairn (clock show|event syslog|list-services|network show|space|stat|upgrade)"
+    r"|cairn (backup coverage|clock show|event syslog|list-services|network show|space|stat|upgrade)"
     r"|(cat|findmnt|ip|lsblk|vmstat|journalctl -k|nft list) .*|timedatectl( status)?"
 )
 DISK, STORE = "DEVICE_OR_MOUNT_POINT", "/srv/disk1/cs"

@@ -23,6 +23,10 @@ const EVENTS_OTHERWISE: u64 = 256;
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const VOLUMES_NAMED_MAX: usize = 3;
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);
+/// The coverage is computed again after so many times as long as it took, within these bounds.
+const COVERAGE_REST_FACTOR: u32 = 50;
+const COVERAGE_REST_MIN: Duration = Duration::from_secs(5);
+const COVERAGE_REST_MAX: Duration = Duration::from_secs(300);
 const DRIVES_PERIOD: Duration = Duration::from_secs(300);
 
 /// The volumes that share a placement.
@@ -48,6 +52,8 @@ pub struct Observer {
     drives: Option<(Vec<Drive>, Instant)>,
     /// With the time at which it is made again.
     audit: Option<(Audit, Instant)>,
+    unprotected: Vec<String>,
+    next_coverage: Option<Instant>,
     groups: Vec<Group>,
     next_scan: Option<Instant>,
     /// Checks the placement of the first page of volumes only.
@@ -87,6 +93,7 @@ impl Observer {
             Some(known) => known.clone(),
             None => self.protection.insert(crate::Protection::read(&handle.store()).await?).clone(),
         };
+        let protection = crate::Protection { unprotected: self.unprotected.clone(), ..protection };
         let unserved = match &self.unserved {
             Some(known) => known.clone(),
             None => self.unserved.insert(crate::Unserved::read(handle).await?).clone(),
@@ -128,6 +135,7 @@ impl Observer {
         if !std::mem::replace(&mut self.has_current_duties, true) {
             duties = cairn_admin::duties::list(&local.cluster).await?;
         }
+        self.update_coverage(local).await;
         let levels = client.ask(ask::Levels).await?;
         let config = client.ask(ask::ConfigList).await?;
         let number = |key: &str| config.iter().find(|(name, _)| name == key)?.1.parse::<u64>().ok();
@@ -163,6 +171,20 @@ impl Observer {
             risks: cairn_admin::risks::status(client).await?,
             figures: None,
         })
+    }
+
+    /// A failure, as when a directory is deleted under it, keeps the last result and holds up no other rule.
+    async fn update_coverage(&mut self, local: &Local) {
+        let begun = Instant::now();
+        if self.next_coverage.is_some_and(|next| begun < next) {
+            return;
+        }
+        match cairn_backup::coverage::unprotected(local).await {
+            Ok(unprotected) => self.unprotected = unprotected,
+            Err(error) => tracing::warn!("could not find out what is unprotected: {error}"),
+        }
+        let rest = (begun.elapsed() * COVERAGE_REST_FACTOR).clamp(COVERAGE_REST_MIN, COVERAGE_REST_MAX);
+        self.next_coverage = Some(Instant::now() + rest);
     }
 
     async fn audit(&mut self, local: &Local) -> Result<Audit, Error> {

@@ -64,10 +64,10 @@ pub struct Backup {
     pub entries: Option<u64>,
     /// The name of the user who owned its bucket.
     pub owner: Option<String>,
-    /// Whether it lacks files or versions that were damaged, or whose key was missing.
+    /// Whether it lacks files or versions: `left_out` or `vanished` is not 0.
     #[schema(required = false)]
     pub partial: bool,
-    /// The number of those.
+    /// The files or versions that were damaged, or whose key was missing.
     #[schema(required = false)]
     pub left_out: u64,
     /// The versions that were deleted from its bucket while it ran, before it could read them.
@@ -94,7 +94,7 @@ pub(crate) fn describe(local: Option<&Local>, listed: Listed, protected: bool, c
         Err(error) => Backup { cluster: id.series.cluster, error: Some(error), ..known },
         Ok(it) => Backup {
             created_ns: it.point_in_time().as_nanos(),
-            partial: it.left_out() > 0,
+            partial: it.lacking() > 0,
             left_out: it.left_out(),
             vanished: it.vanished(),
             volume: it.name,

@@ -7,11 +7,11 @@ use cairn_admin::backup_jobs::{self, Kind, State};
 use cairn_service::{Batch, Record, Store};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const PREFIX: &str = "backup-log/checks/";
 /// Records that one commit deletes.
-const DELETIONS_MAX: usize = 128;
+pub(crate) const DELETIONS_MAX: usize = 128;
 
 /// The last result for a backup.
 #[derive(Debug, Serialize, Deserialize)]
@@ -22,6 +22,21 @@ pub(crate) struct Check {
 }
 
 impl Record for Check {}
+
+/// The ids of the backups on one target that are known to be damaged.
+#[derive(Default)]
+pub(crate) struct Damaged(pub BTreeSet<String>);
+
+impl Damaged {
+    pub async fn read(store: &Store, target: &str) -> cairn_admin::Result<Self> {
+        let checks = of_target(store, target).await?;
+        Ok(Self(checks.into_iter().filter(|(_, check)| check.damage.is_some()).map(|(id, _)| id).collect()))
+    }
+
+    pub fn contains(&self, id: &BackupId) -> bool {
+        !self.0.is_empty() && self.0.contains(&id.to_string())
+    }
+}
 
 fn prefix(target: &str) -> String {
     format!("{PREFIX}{target}/")
@@ -105,6 +120,7 @@ pub(crate) async fn forget(store: &Store, target: &str, ids: &[impl std::fmt::Di
 
 pub(crate) async fn forget_target(store: &Store, target: &str) -> cairn_admin::Result<()> {
     crate::newest::forget_target(store, target).await?;
+    crate::survey::forget_target(store, target).await?;
     forget(store, target, &Vec::from_iter(stored(store, target).await?.into_keys())).await
 }
 

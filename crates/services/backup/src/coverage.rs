@@ -1,12 +1,16 @@
-//! Finds what no backup policy selects.
+//! What could be restored of each volume, directory and bucket: its newest snapshot, backup and recovery point.
+
+mod points;
 
 use crate::format::{Series, SourceKind};
 use crate::health::{self, Outcome};
 use crate::policies::{self, BackupPolicy};
+use crate::survey::{self, Knowledge};
 use crate::tasks::archive::{buckets, restore_bucket};
-use crate::{configuration, targets};
-use cairn_admin::backup_jobs::Kind;
-use cairn_admin::{Error, Local, Result, directories, files};
+use crate::{configuration, file_parts, targets};
+use cairn_admin::backup_jobs::{self, Kind};
+use cairn_admin::dependents::VM_TAG;
+use cairn_admin::{Local, Result, directory_snapshots};
 use cairn_macros::boxed;
 use cairn_policy::Policy;
 use cairn_records::backups::OUTCOMES;
@@ -16,10 +20,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use utoipa::ToSchema;
-
-/// The entries of one directory are read in so many pages of this size. The rest counts as its files.
-const PAGES_MAX: usize = 10;
-const PAGE_SIZE: u32 = 1000;
 
 /// What can have a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -48,6 +48,13 @@ impl CoverageKind {
         }
     }
 
+    pub(crate) fn describe(self, name: &str) -> String {
+        match self {
+            Self::Files => format!("the files in {name}"),
+            kind => format!("{} {name}", kind.name()),
+        }
+    }
+
     /// Its name in JSON.
     pub fn name(self) -> &'static str {
         match self {
@@ -68,27 +75,30 @@ pub enum CoverageState {
     Uncovered,
     /// It is selected, and has no backup yet.
     Pending,
-    /// Its last backup has failed.
+    /// It has had a backup, but the target has no whole one now.
+    Missing,
+    /// Its last backup has failed or is damaged, or the target cannot be read.
     Failing,
-    /// Its last backup has succeeded.
+    /// The target has a whole backup, and the last one has succeeded.
     Covered,
 }
 
 impl CoverageState {
-    pub const ALL: [Self; 4] = [Self::Uncovered, Self::Pending, Self::Failing, Self::Covered];
+    pub const ALL: [Self; 5] = [Self::Uncovered, Self::Pending, Self::Missing, Self::Failing, Self::Covered];
 
     /// Its name in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uncovered => "uncovered",
             Self::Pending => "pending",
+            Self::Missing => "missing",
             Self::Failing => "failing",
             Self::Covered => "covered",
         }
     }
 }
 
-/// One thing in the cluster, and what backs it up.
+/// One thing in the cluster, and what protects it.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Coverage {
     /// What it is.
@@ -101,13 +111,66 @@ pub struct Coverage {
     pub policies: Vec<String>,
     /// The targets that get it on a schedule.
     pub targets: BTreeSet<String>,
-    /// The moment of its last complete backup, also one made by hand, in nanoseconds since 1970.
+    /// The moment of its newest whole backup that is on a target and not known to be damaged, in nanoseconds since
+    /// 1970. One that was made by hand counts too.
     pub last_backup_ns: Option<u64>,
-    /// Why its last backup to one of these targets has failed, or why none can be made.
+    /// What is wrong with its backups on one of these targets, or why none can be made.
     pub error: Option<String>,
+    /// The moment of its newest snapshot, in nanoseconds since 1970.
+    pub last_snapshot_ns: Option<u64>,
+    /// The moment of the newest recovery point that a peer has of all volumes of its machine, in nanoseconds since
+    /// 1970. For a mirror that is in sync, it is the present.
+    pub recovery_point_ns: Option<u64>,
+    /// The peer that has that recovery point.
+    pub recovery_peer: Option<String>,
+    /// Why no peer has one, although a peer has recovery points of this volume or of others of its machine.
+    pub recovery_error: Option<String>,
+    /// Whether it is meant to have a whole backup or a shared recovery point, and has none. That raises an alert.
+    pub unprotected: bool,
     /// The id of the volume or the bucket, or the inode of the directory.
     #[serde(skip)]
     pub(crate) id: u64,
+    /// The value of a volume's tag `vm`.
+    #[serde(skip)]
+    machine: Option<String>,
+}
+
+/// How one target serves one item.
+#[derive(Clone, Default)]
+struct Standing {
+    /// The moment of the newest whole backup there.
+    whole_at: Option<Timestamp>,
+    /// A backup has succeeded there at some time.
+    has_succeeded: bool,
+    error: Option<String>,
+}
+
+impl Standing {
+    fn of(series: &str, target: &str, knowledge: &Knowledge, outcomes: &BTreeMap<String, Outcome>) -> Self {
+        let whole = match knowledge {
+            Knowledge::Surveyed(survey) => survey.whole.get(series),
+            Knowledge::NotYet => return Self::default(),
+            Knowledge::Unreadable(why) => return Self { error: Some(why.clone()), ..Self::default() },
+        };
+        let outcome = |kind| outcomes.get(&health::key(series, target, kind));
+        let backup = outcome(Kind::Backup);
+        let damage = outcome(Kind::Verify).filter(|verify| verify.damaged_ns > whole.map(|whole| whole.time_ns));
+        let failure = backup.into_iter().chain(damage).find_map(|outcome| outcome.failure.as_ref());
+        Self {
+            whole_at: whole.map(|whole| whole.point_ns),
+            has_succeeded: backup.is_some_and(|backup| backup.success_ns.is_some()),
+            error: failure.map(|(_, why)| why.clone()),
+        }
+    }
+
+    fn state(&self) -> CoverageState {
+        match self.whole_at {
+            None if self.has_succeeded => CoverageState::Missing,
+            _ if self.error.is_some() => CoverageState::Failing,
+            Some(_) => CoverageState::Covered,
+            None => CoverageState::Pending,
+        }
+    }
 }
 
 impl Coverage {
@@ -120,8 +183,24 @@ impl Coverage {
             targets: BTreeSet::new(),
             last_backup_ns: None,
             error: None,
+            last_snapshot_ns: None,
+            recovery_point_ns: None,
+            recovery_peer: None,
+            recovery_error: None,
+            unprotected: false,
             id,
+            machine: None,
         }
+    }
+
+    /// True when its backups are good, and nothing else that it is meant to have is lacking.
+    pub fn is_in_order(&self) -> bool {
+        self.state == CoverageState::Covered && !self.unprotected
+    }
+
+    /// Its kind and its name.
+    pub fn describe(&self) -> String {
+        self.kind.describe(&self.name)
     }
 
     fn selected_by(mut self, policies: &[BackupPolicy], selects: &dyn Fn(&BackupPolicy) -> bool) -> Self {
@@ -132,119 +211,150 @@ impl Coverage {
         self
     }
 
-    fn note_result(&mut self, target: &str, succeeded_at: Option<Timestamp>, error: Option<&str>) {
-        let state = match succeeded_at {
-            _ if !self.targets.contains(target) => CoverageState::Uncovered,
-            _ if error.is_some() => CoverageState::Failing,
-            Some(_) => CoverageState::Covered,
-            None => CoverageState::Pending,
-        };
-        if state == CoverageState::Failing {
-            self.error = error.map(|error| format!("target {target}: {error}"));
+    fn judge(&mut self, standings: &[(&str, Standing)]) {
+        let mut has_scheduled_backup = false;
+        for (target, standing) in standings {
+            self.last_backup_ns = self.last_backup_ns.max(standing.whole_at.map(Timestamp::as_nanos));
+            if !self.targets.contains(*target) {
+                continue;
+            }
+            let state = standing.state();
+            let why =
+                standing.error.as_deref().or((state == CoverageState::Missing).then_some("it has no whole backup"));
+            self.error = why.map(|why| format!("target {target}: {why}")).or(self.error.take());
+            self.state = self.state.max(state);
+            has_scheduled_backup |= standing.whole_at.is_some();
         }
-        self.state = self.state.max(state);
-        self.last_backup_ns = self.last_backup_ns.max(succeeded_at.map(Timestamp::as_nanos));
+        self.unprotected = self.state > CoverageState::Pending && !has_scheduled_backup;
     }
 }
 
 /// The configuration and all volumes, directories and buckets. Replicas and the volumes of services are left out.
+/// It reads the targets.
 #[boxed]
 pub async fn list(local: &Local) -> Result<Vec<Coverage>> {
+    let targets = targets::list(&crate::store(local)).await?;
+    let surveys =
+        targets.iter().map(async |target| Ok((target.name.clone(), survey::present(local, &target.name).await?)));
+    let knowledge: Result<Vec<_>> = futures::future::try_join_all(surveys).await;
+    let mut all = Box::pin(judge_all(local, &knowledge?)).await?;
+    Box::pin(add_snapshots(local, &mut all)).await?;
+    Ok(all)
+}
+
+/// As [`list`], from what the agents have last found on the targets, and without the snapshots.
+#[boxed]
+pub async fn recorded(local: &Local) -> Result<Vec<Coverage>> {
+    let mut knowledge = Vec::new();
+    for target in targets::list(&crate::store(local)).await? {
+        knowledge.push((target.name.clone(), survey::recorded(local, &target.name).await?));
+    }
+    Box::pin(judge_all(local, &knowledge)).await
+}
+
+/// Describes each item of [`recorded`] that is unprotected. It costs little in a cluster without backups and peers.
+#[boxed]
+pub async fn unprotected(local: &Local) -> Result<Vec<String>> {
     let store = crate::store(local);
-    let targets = targets::list(&store).await?;
-    let outcomes = store.list::<Outcome>(OUTCOMES).await?;
-    let outcomes = BTreeMap::from_iter(outcomes.iter().map(|stored| (&stored.key, &stored.value)));
+    if policies::list(&store).await?.is_empty() && cairn_bridge::peers::last_seen(&store).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let describe = |item: Coverage| {
+        let reasons = Vec::from_iter(item.error.iter().chain(&item.recovery_error).map(String::as_str));
+        format!("{} ({})", item.describe(), reasons.join("; "))
+    };
+    Ok(recorded(local).await?.into_iter().filter(|item| item.unprotected).map(describe).collect())
+}
+
+async fn judge_all(local: &Local, knowledge: &[(String, Knowledge)]) -> Result<Vec<Coverage>> {
+    let store = crate::store(local);
+    let outcomes =
+        BTreeMap::from_iter(store.list(OUTCOMES).await?.into_iter().map(|stored| (stored.key, stored.value)));
     let mut all = Box::pin(inventory(local)).await?;
     for item in &mut all {
         let series = Series { kind: item.kind.source(), ..Series::own(local, item.id) }.label(local);
-        for target in &targets {
-            let outcome = outcomes.get(&health::key(&series, &target.name, Kind::Backup));
-            let error = outcome.and_then(|outcome| outcome.failure.as_ref()).map(|(_, error)| error.as_str());
-            item.note_result(&target.name, outcome.and_then(|outcome| outcome.success_ns), error);
+        let mut standings = Vec::new();
+        for (target, knowledge) in knowledge {
+            let standing = match item.kind {
+                CoverageKind::Files => {
+                    Standing { error: Some(file_parts::why_unsaved(&item.name)), ..Standing::default() }
+                }
+                _ => Standing::of(&series, target, knowledge, &outcomes),
+            };
+            standings.push((target.as_str(), standing));
         }
+        item.judge(&standings);
     }
-    let cluster_name = cairn_admin::cluster::stat(&local.client).await?.name;
-    let mut settings = Coverage::new(CoverageKind::Configuration, &cluster_name, 0);
-    for (target, status) in configuration::statuses(&store).await? {
-        settings.targets.insert(target.clone());
-        settings.note_result(
-            &target,
-            status.confirmed_ns,
-            status.failure.as_ref().map(|failure| failure.error.as_str()),
-        );
-    }
-    all.insert(0, settings);
+    points::add(&mut all, &points::disks(local).await?);
+    all.insert(0, judge_configuration(local, knowledge).await?);
     Ok(all)
+}
+
+async fn judge_configuration(local: &Local, knowledge: &[(String, Knowledge)]) -> Result<Coverage> {
+    let cluster_name = cairn_admin::cluster::stat(&local.client).await?.name;
+    let mut item = Coverage::new(CoverageKind::Configuration, &cluster_name, 0);
+    let statuses = BTreeMap::from_iter(configuration::statuses(&crate::store(local)).await?);
+    let mut standings = Vec::new();
+    for (target, knowledge) in knowledge {
+        let Some(status) = statuses.get(target) else { continue };
+        let error = status.failure.as_ref().map(|failure| failure.error.clone());
+        let standing = match knowledge {
+            Knowledge::Unreadable(why) => Standing { error: Some(why.clone()), ..Standing::default() },
+            Knowledge::Surveyed(survey) if survey.lacks_configuration => {
+                Standing { whole_at: None, has_succeeded: true, error }
+            }
+            _ => Standing { whole_at: status.confirmed_ns, has_succeeded: false, error },
+        };
+        item.targets.insert(target.clone());
+        standings.push((target.as_str(), standing));
+    }
+    item.judge(&standings);
+    Ok(item)
+}
+
+async fn add_snapshots(local: &Local, all: &mut [Coverage]) -> Result<()> {
+    let mut of_volumes = BTreeMap::<u64, u64>::new();
+    for snapshot in local.cluster.snapshots(None).await?.iter().filter(|it| !cairn_records::volumes::is_staging(it)) {
+        let newest = of_volumes.entry(snapshot.volume.0).or_default();
+        *newest = snapshot.label.created_ns.max(*newest);
+    }
+    let mut of_directories = directory_snapshots::list(local, None).await?;
+    // Mounts do not show those of backups. The last of each directory is its newest.
+    of_directories.retain(|snapshot| backup_jobs::target_of_snapshot(&snapshot.name).is_none());
+    let of_directories = BTreeMap::from_iter(of_directories.iter().map(|it| (Path::new(&it.path), it.created_ns)));
+    for item in all {
+        item.last_snapshot_ns = match item.kind {
+            CoverageKind::Volume => of_volumes.get(&item.id).copied(),
+            CoverageKind::Directory => Path::new(&item.name).ancestors().find_map(|it| of_directories.get(it).copied()),
+            CoverageKind::Configuration | CoverageKind::Files | CoverageKind::Bucket => None,
+        };
+    }
+    Ok(())
 }
 
 /// The volumes, directories and buckets with their policies, but without their states.
 pub(crate) async fn inventory(local: &Local) -> Result<Vec<Coverage>> {
-    let mut policies = Vec::from_iter(policies::list(&crate::store(local)).await?.into_iter().map(|info| info.policy));
-    for path in policies.iter_mut().flat_map(|policy| &mut policy.directories) {
-        *path = directories::normalized(path)?;
-    }
+    let policies = policies::normalized(local).await?;
     let mut all = Vec::new();
     let volumes = cairn_policy::select(local, &Policy { default: true, ..Policy::default() }).await?.concat();
     let details = local.cluster.details(&Vec::from_iter(volumes.iter().map(|info| info.volume))).await?;
     for (info, details) in volumes.iter().zip(&details) {
-        let item = Coverage::new(CoverageKind::Volume, &info.name, info.volume.0);
+        let machine = details.tags.get(VM_TAG).cloned();
+        let item = Coverage { machine, ..Coverage::new(CoverageKind::Volume, &info.name, info.volume.0) };
         all.push(item.selected_by(&policies, &|policy| policy.selects(details)));
     }
-    all.extend(survey_tree(local, &policies).await?);
+    for part in file_parts::read(local, &policies).await? {
+        let selects =
+            |policy: &BackupPolicy| policy.directories.contains(&part.path) || (policy.all && !part.is_nested);
+        all.push(Coverage::new(part.kind, &part.path, part.inode).selected_by(&policies, &selects));
+    }
     let buckets = buckets(local).refresh().await?.buckets().await?;
     for bucket in buckets.iter().filter(|bucket| !restore_bucket::is_temporary(&bucket.name)) {
         let item = Coverage::new(CoverageKind::Bucket, &bucket.name, bucket.id);
-        all.push(item.selected_by(&policies, &|policy| policy.all_buckets || policy.buckets.contains(&bucket.name)));
+        all.push(item.selected_by(&policies, &|policy| policy.selects_bucket(&bucket.name)));
     }
     all.cold_sort_by(|one, other| (one.kind.name(), &one.name).cmp(&(other.kind.name(), &other.name)));
     Ok(all)
-}
-
-/// The directories that policies name, and whatever stands beside the paths that lead to them.
-async fn survey_tree(local: &Local, policies: &[BackupPolicy]) -> Result<Vec<Coverage>> {
-    let mut all = Vec::new();
-    let mut selected = Vec::new();
-    for path in BTreeSet::from_iter(policies.iter().flat_map(|policy| &policy.directories)) {
-        let inode = match directories::get(local, path).await {
-            Ok(directory) => directory.inode,
-            Err(error @ Error::Service(_)) => return Err(error),
-            // The policy reports a path that names no directory.
-            Err(_) => continue,
-        };
-        let item = Coverage::new(CoverageKind::Directory, path, inode);
-        all.push(item.selected_by(policies, &|policy| policy.directories.contains(path)));
-        selected.push(path.as_str());
-    }
-    let parents = open_parents(&selected);
-    for parent in &parents {
-        let mut next = Some(0);
-        let mut has_files = false;
-        for _ in 0..PAGES_MAX {
-            let Some(cookie) = next else { break };
-            let (entries, following) = files::list(local, parent, cookie, PAGE_SIZE).await?;
-            next = following;
-            for entry in entries {
-                let path = format!("{}/{}", parent.trim_end_matches('/'), entry.name);
-                if entry.kind != "directory" {
-                    has_files = true;
-                } else if !selected.contains(&path.as_str()) && !parents.contains(path.as_str()) {
-                    all.push(Coverage::new(CoverageKind::Directory, &path, entry.inode));
-                }
-            }
-        }
-        if has_files || next.is_some() {
-            all.push(Coverage::new(CoverageKind::Files, parent, directories::get(local, parent).await?.inode));
-        }
-    }
-    Ok(all)
-}
-
-/// The root and the directories above the selected ones, unless a selected one includes them.
-fn open_parents<'a>(selected: &[&'a str]) -> BTreeSet<&'a str> {
-    let ancestors = selected.iter().flat_map(|path| Path::new(*path).ancestors()).filter_map(Path::to_str);
-    let mut parents = BTreeSet::from_iter(ancestors.chain(["/"]));
-    parents.retain(|parent| !selected.iter().any(|path| Path::new(parent).starts_with(path)));
-    parents
 }
 
 #[cfg(test)]
@@ -252,27 +362,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_directories_above_a_selected_one_are_searched() {
-        assert_eq!(open_parents(&[]), ["/"].into());
-        assert_eq!(open_parents(&["/a/b/c", "/ab"]), ["/", "/a", "/a/b"].into());
-        assert_eq!(open_parents(&["/a", "/a/b/c"]), ["/"].into());
-        assert!(open_parents(&["/", "/a/b"]).is_empty());
-    }
-
-    #[test]
-    fn a_backup_by_hand_covers_nothing_and_the_best_target_counts() {
-        let mut item = Coverage::new(CoverageKind::Volume, "db", 1);
-        item.targets = ["near", "far"].map(String::from).into();
-        for (target, succeeded_at, has_failed, state) in [
-            ("by-hand", Some(9), false, CoverageState::Uncovered),
-            ("near", None, false, CoverageState::Pending),
-            ("near", Some(1), true, CoverageState::Failing),
-            ("far", Some(2), false, CoverageState::Covered),
-            ("near", None, true, CoverageState::Covered),
+    fn only_a_whole_backup_on_a_scheduled_target_covers_and_the_best_target_counts() {
+        use CoverageState::{Covered, Failing, Missing, Pending};
+        let good = Standing { whole_at: Some(Timestamp::from_nanos(9)), has_succeeded: true, error: None };
+        let gone = Standing { whole_at: None, ..good.clone() };
+        let failed = Standing { error: Some("down".into()), ..good.clone() };
+        let unreadable = Standing { error: Some("down".into()), ..Standing::default() };
+        for (standings, wanted) in [
+            (vec![("near", Standing::default())], (Pending, None, false)),
+            (vec![("near", gone.clone())], (Missing, None, true)),
+            (vec![("near", gone.clone()), ("by-hand", good.clone())], (Missing, Some(9), true)),
+            (vec![("near", unreadable)], (Failing, None, true)),
+            (vec![("near", failed)], (Failing, Some(9), false)),
+            (vec![("near", gone), ("far", good)], (Covered, Some(9), false)),
         ] {
-            item.note_result(target, succeeded_at.map(Timestamp::from_nanos), has_failed.then_some("down"));
-            assert_eq!(item.state, state);
+            let mut item = Coverage::new(CoverageKind::Volume, "db", 1);
+            item.targets = ["near", "far"].map(String::from).into();
+            item.judge(&standings);
+            assert_eq!((item.state, item.last_backup_ns, item.unprotected), wanted);
         }
-        assert_eq!(item.last_backup_ns, Some(9));
     }
 }

@@ -219,6 +219,10 @@ pub async fn read(store: &Store) -> Result<Health> {
         health.failures.extend(status.value.error.map(|why| (Timestamp::MAX, format!("{name}: {why}"))));
     }
     health.deadlines.extend(crate::configuration::deadlines(store).await?);
+    if crate::site::is_paused(store).await? && crate::policies::list(store).await?.is_empty() {
+        let text = "the backups of this recovered site, which are paused until `recover-site` is run with --take-over";
+        health.deadlines.push((Timestamp::EPOCH, text.to_owned()));
+    }
     let queue = backup_jobs::queued(store).await?;
     let progress = if queue.is_empty() { Vec::new() } else { store.list::<Progress>(PROGRESS).await? };
     for job in queue.into_iter().map(|it| it.value).filter(|job| job.kind == Kind::Backup) {

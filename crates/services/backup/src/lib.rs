@@ -17,6 +17,7 @@ mod contents;
 pub mod coverage;
 mod cuts;
 mod error;
+mod file_parts;
 pub mod format;
 pub mod health;
 mod keys;
@@ -41,6 +42,7 @@ mod scheduler;
 pub mod site;
 mod space;
 mod storage;
+mod survey;
 pub mod targets;
 mod tasks;
 mod tree;
@@ -63,6 +65,7 @@ pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) 
         never = Box::pin(worker::run(&local, config)) => never,
         never = Box::pin(configuration::run(&local)) => never,
         never = Box::pin(probes::run(&local)) => never,
+        never = Box::pin(survey::run(&local)) => never,
     }
 }
 

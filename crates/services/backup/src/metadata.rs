@@ -167,7 +167,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
         archive: None,
     };
     repository.publish(&manifest).await?;
-    newest::record(attempt, manifest.id.time_ns).await?;
+    newest::record(attempt, &manifest).await?;
     cairn_admin::hardening::note_backup(local).await?;
     prune::expire(attempt, &repository, &series, (None, KEEP, None)).await
 }

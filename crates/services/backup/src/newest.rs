@@ -2,9 +2,9 @@
 //!
 //! Nothing on the target then tells of them, so the cluster remembers the last backup that it has made of each volume.
 
-use crate::format::{BackupId, Series};
+use crate::format::{BackupId, Manifest, Series};
 use crate::tasks::Attempt;
-use crate::{Result, health};
+use crate::{Result, health, survey};
 use cairn_records::backups::NEWEST;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::Timestamp;
@@ -26,8 +26,9 @@ async fn read(attempt: &Attempt) -> Result<Option<Timestamp>> {
 }
 
 /// Call it once the manifest of a backup is stored.
-pub(crate) async fn record(attempt: &Attempt, time: Timestamp) -> Result<()> {
-    Ok(attempt.store.commit(attempt.batch().put(key(attempt), &Newest { time_ns: time })).await.map(drop)?)
+pub(crate) async fn record(attempt: &Attempt, backup: &Manifest) -> Result<()> {
+    let batch = attempt.batch().put(key(attempt), &Newest { time_ns: backup.id.time_ns });
+    Ok(attempt.store.commit(survey::note_backup(batch, &attempt.job, backup)).await.map(drop)?)
 }
 
 /// Call it before these backups of the job's series are deleted.

@@ -23,17 +23,11 @@ pub(crate) fn newest_by_series(all: &[Listed]) -> BTreeMap<&Series, &Manifest> {
 /// Says so if a backup is partial.
 pub(crate) fn left_out(all: &[Listed], backup: &Manifest) -> Option<String> {
     let Manifest { id, name, .. } = backup;
-    let count = Some(backup.left_out()).filter(|count| *count > 0)?;
+    let count = Some(backup.lacking()).filter(|count| *count > 0)?;
     let mut others = all.iter().flat_map(|(_, manifest)| manifest);
-    let whole = others.rfind(|other| other.id.series == id.series && other.left_out() == 0);
+    let whole = others.rfind(|other| other.id.series == id.series && other.lacking() == 0);
     let advice = whole.map(|whole| format!("; the last whole one is {}", whole.id)).unwrap_or_default();
     Some(format!("{count} item(s) of {name}, which the partial backup {id} could not read{advice}"))
-}
-
-/// Says so if objects were deleted under a backup.
-pub(crate) fn vanished(backup: &Manifest) -> Option<String> {
-    let count = Some(backup.vanished()).filter(|count| *count > 0)?;
-    Some(format!("{} ({}) lacks {count} version(s) that were deleted or moved while it ran", backup.name, backup.id))
 }
 
 /// The newest backups of the volumes of which an older one was `chosen`.

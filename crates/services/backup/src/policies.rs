@@ -1,5 +1,8 @@
 //! Backup policies: what goes to a target, how often, and how many of its backups are kept.
 
+use crate::checks::Damaged;
+use crate::coverage::CoverageKind;
+use crate::file_parts::{self, ROOT};
 use crate::format::Series;
 use crate::requests::{self, Subject};
 use crate::scheduler::{self, BackupPolicyStatus};
@@ -45,9 +48,12 @@ pub struct BackupPolicy {
     /// It applies to volumes of these templates.
     #[serde(default)]
     pub templates: Vec<String>,
-    /// It applies to all volumes.
+    /// It applies to all volumes, files and buckets. Each of `directories` still gets backups of its own.
     #[serde(default)]
     pub all: bool,
+    /// It applies to all volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_volumes: bool,
     /// Every Nth backup of a volume is a full one, and shares no object with the earlier ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_every: Option<u32>,
@@ -68,7 +74,34 @@ pub struct BackupPolicy {
     pub freeze: bool,
 }
 
-impl Record for BackupPolicy {}
+/// A policy as it is stored, and as release 0.5.0 reads it. There `all` stands for the volumes, and everything is
+/// written as all volumes, all buckets and the directory `/`.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct PolicyRecord(BackupPolicy);
+
+impl Record for PolicyRecord {}
+
+impl From<BackupPolicy> for PolicyRecord {
+    fn from(mut policy: BackupPolicy) -> Self {
+        if policy.all {
+            policy.all_buckets = true;
+            policy.directories.retain(|path| path != ROOT);
+            policy.directories.insert(0, ROOT.to_owned());
+        }
+        Self(BackupPolicy { all: policy.all || policy.all_volumes, all_volumes: false, ..policy })
+    }
+}
+
+impl From<PolicyRecord> for BackupPolicy {
+    fn from(PolicyRecord(mut policy): PolicyRecord) -> Self {
+        if policy.all && policy.all_buckets && policy.directories.first().is_some_and(|path| path == ROOT) {
+            policy.directories.remove(0);
+            return Self { all_buckets: false, ..policy };
+        }
+        Self { all: false, all_volumes: policy.all, ..policy }
+    }
+}
 
 /// A backup policy and its last run.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -108,26 +141,52 @@ impl BackupPolicyInfo {
 impl BackupPolicy {
     /// The snapshot policy with the same schedule and volumes.
     pub fn schedule(&self) -> Policy {
-        let Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, all, .. } = self.clone();
-        Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, default: all, ..Policy::default() }
+        let Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, .. } = self.clone();
+        let default = self.all || self.all_volumes;
+        Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, default, ..Policy::default() }
     }
 
     /// This policy with another [schedule](BackupPolicy::schedule).
     #[must_use]
     pub fn with_schedule(self, schedule: Policy) -> Self {
-        let Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, default, .. } = schedule;
-        Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, all: default, ..self }
+        let Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, .. } = schedule;
+        Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, ..self }
     }
 
-    /// True when its tags, templates or `all` select a volume.
+    /// True when its tags, templates, `all` or `all_volumes` select a volume.
     pub fn selects(&self, volume: &cairn_wire::mds::catalog::VolumeDetails) -> bool {
-        cairn_policy::choose(&[cairn_policy::PolicyInfo::new(self.schedule(), None)], volume).is_some()
+        !cairn_policy::applying(&[cairn_policy::PolicyInfo::new(self.schedule(), None)], volume).is_empty()
+    }
+
+    pub(crate) fn selects_bucket(&self, name: &String) -> bool {
+        self.all || self.all_buckets || self.buckets.contains(name)
     }
 
     /// Its directories and buckets, or why one is not found.
     pub(crate) async fn subjects(&self, local: &Local) -> Result<Vec<Result<Subject>>> {
-        let buckets = if self.all_buckets { Subject::all_buckets(local).await? } else { self.buckets.clone() };
-        Ok(Subject::find(local, &self.directories, &buckets).await)
+        let has_all_buckets = self.all || self.all_buckets;
+        let buckets = if has_all_buckets { Subject::all_buckets(local).await? } else { self.buckets.clone() };
+        let mut paths = self.directories.clone();
+        let mut gaps = Vec::new();
+        if self.all {
+            let mut policies = normalized(local).await?;
+            policies.retain(|other| other.name != self.name);
+            policies.push(self.clone().with_normal_paths()?);
+            for part in file_parts::read(local, &policies).await?.into_iter().filter(|part| !part.is_nested) {
+                match part.kind {
+                    CoverageKind::Files => gaps.push(Err(Error::Refused(file_parts::why_unsaved(&part.path)))),
+                    _ => paths.push(part.path),
+                }
+            }
+        }
+        Ok(Subject::find(local, &paths, &buckets).await.into_iter().chain(gaps).collect())
+    }
+
+    fn with_normal_paths(mut self) -> Result<Self> {
+        for path in &mut self.directories {
+            *path = cairn_admin::directories::normalized(path)?;
+        }
+        Ok(self)
     }
 
     /// True for a backup that is queued at `now`, after one at `last_time`.
@@ -159,7 +218,7 @@ impl BackupPolicy {
             check_bucket_name(name).map_err(|rule| Error::Invalid(format!("{name:?}: {rule}")))?;
         }
         let has_archives = self.all_buckets || !self.directories.is_empty() || !self.buckets.is_empty();
-        if !has_archives && !self.all && self.tags.is_empty() && self.templates.is_empty() {
+        if !has_archives && !self.all && !self.all_volumes && self.tags.is_empty() && self.templates.is_empty() {
             let advice = "give tags, templates or all, or directories or buckets";
             return Err(Error::Invalid(format!("the policy applies to no volume; {advice}")));
         }
@@ -179,12 +238,17 @@ fn missing(name: &str) -> Error {
 #[boxed]
 pub async fn list(store: &Store) -> Result<Vec<BackupPolicyInfo>> {
     let mut all = Vec::new();
-    for policy in store.list::<BackupPolicy>(POLICIES).await?.into_iter().map(|it| it.value) {
+    for policy in store.list::<PolicyRecord>(POLICIES).await?.into_iter().map(|it| BackupPolicy::from(it.value)) {
         let status = store.get(&scheduler::policy_key(&policy.name)).await?;
         let status = status.map(|it| it.value).unwrap_or_default();
         all.push(BackupPolicyInfo { status, ..BackupPolicyInfo::new(policy) });
     }
     Ok(all)
+}
+
+/// All policies, with their directories in the normal form.
+pub(crate) async fn normalized(local: &Local) -> Result<Vec<BackupPolicy>> {
+    list(&crate::store(local)).await?.into_iter().map(|info| info.policy.with_normal_paths()).collect()
 }
 
 #[boxed]
@@ -193,7 +257,7 @@ pub async fn get(store: &Store, name: &str) -> Result<BackupPolicyInfo> {
 }
 
 pub(crate) async fn find(store: &Store, name: &str) -> Result<Option<BackupPolicy>> {
-    Ok(store.get(&key(name)).await?.map(|it| it.value))
+    Ok(store.get::<PolicyRecord>(&key(name)).await?.map(|it| it.value.into()))
 }
 
 /// Checks the settings of a policy, and counts the backups that they doom. That reads the target, so unless it is
@@ -211,11 +275,12 @@ pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Resul
     let all = Vec::from_iter(volumes.iter().map(|it| Series::own(local, it.volume.0)).chain(archives));
     let count = async {
         let repository = targets::open(&store, &policy.target).await?;
+        let damaged = Damaged::read(&store, &policy.target).await?;
         let mut count = 0;
         let stored = BTreeSet::from_iter(repository.ids(None).await?.into_iter().map(|id| id.series));
         for series in all.iter().filter(|it| stored.contains(*it)) {
             let rules = (Some(&policy.name), policy.keep, policy.time_zone.as_deref());
-            count += prune::expired(&repository, series, rules).await?.len() as u64;
+            count += prune::expired(&repository, &damaged, series, rules).await?.len() as u64;
         }
         Ok::<_, crate::Error>(count)
     };
@@ -226,7 +291,8 @@ pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Resul
 async fn write(store: &Store, policy: BackupPolicy, revision: u64) -> Result<BackupPolicyInfo> {
     let target = targets::stored(store, &policy.target).await?;
     let name = &policy.name;
-    let batch = Batch::new().expect(target.key, target.revision).expect(key(name), revision).put(key(name), &policy);
+    let batch = Batch::new().expect(target.key, target.revision).expect(key(name), revision);
+    let batch = batch.put(key(name), &PolicyRecord::from(policy.clone()));
     store.commit(scheduler::reset(batch, &scheduler::policy_key(name), true)).await?;
     get(store, name).await
 }
@@ -236,7 +302,7 @@ async fn write(store: &Store, policy: BackupPolicy, revision: u64) -> Result<Bac
 pub async fn create(local: &Local, policy: BackupPolicy) -> Result<BackupPolicyInfo> {
     policy.check()?;
     let store = &crate::store(local);
-    if store.get::<BackupPolicy>(&key(&policy.name)).await?.is_some() {
+    if store.get::<PolicyRecord>(&key(&policy.name)).await?.is_some() {
         return Err(Error::Exists(format!("backup policy `{}` exists already", policy.name)));
     }
     write(store, policy, 0).await
@@ -250,7 +316,7 @@ pub async fn update(local: &Local, name: &str, policy: BackupPolicy) -> Result<B
     if policy.name != name {
         return Err(Error::Invalid("a policy cannot be renamed, because its backups carry its name".to_owned()));
     }
-    let old = store.get::<BackupPolicy>(&key(name)).await?.ok_or_else(|| missing(name))?;
+    let old = store.get::<PolicyRecord>(&key(name)).await?.ok_or_else(|| missing(name))?;
     write(store, policy, old.revision).await
 }
 
@@ -285,6 +351,19 @@ mod tests {
         };
         assert!(due(Some(100), None, 150) && due(Some(100), Some(199), 200));
         assert!(!due(Some(100), Some(100), 199) && !due(None, None, 150));
+    }
+
+    #[test]
+    fn everything_is_stored_in_the_terms_of_release_0_5_0_whose_policies_keep_their_meaning() {
+        let everything = BackupPolicy { all: true, directories: vec!["/home".into()], ..BackupPolicy::default() };
+        let stored = serde_json::to_string(&PolicyRecord::from(everything.clone())).unwrap();
+        assert!(stored.ends_with(r#""all":true,"directories":["/","/home"],"all_buckets":true}"#), "{stored}");
+        let read = |text: &str| BackupPolicy::from(serde_json::from_str::<PolicyRecord>(text).unwrap());
+        assert_eq!(read(&stored), everything);
+
+        let old = stored.replace(r#""/","#, "");
+        assert_eq!(read(&old), BackupPolicy { all: false, all_volumes: true, all_buckets: true, ..everything });
+        assert_eq!(serde_json::to_string(&PolicyRecord::from(read(&old))).unwrap(), old);
     }
 
     #[test]

@@ -44,7 +44,15 @@ impl Repository {
 
     /// The same, and those of them that are protected.
     pub async fn ids_and_protected(&self, series: Option<&Series>) -> Result<(Vec<BackupId>, BTreeSet<BackupId>)> {
-        let directory = series.map(Series::directory).unwrap_or_default();
+        self.list_below(&series.map(Series::directory).unwrap_or_default()).await
+    }
+
+    /// The backups that the cluster with this id has made, oldest first.
+    pub async fn ids_of_cluster(&self, cluster: &str) -> Result<Vec<BackupId>> {
+        Ok(self.list_below(&format!("{cluster}/")).await?.0)
+    }
+
+    async fn list_below(&self, directory: &str) -> Result<(Vec<BackupId>, BTreeSet<BackupId>)> {
         let names = self.storage.list(format!("{MANIFESTS}{directory}"), Depth::All).await?;
         let paths = || names.iter().map(|name| format!("{directory}{name}"));
         let mut ids = Vec::from_iter(paths().filter_map(|path| BackupId::of_path(&path)));

@@ -4,7 +4,7 @@ mod archives;
 mod restore_plan;
 mod restores;
 
-pub(crate) use archives::{BUCKET_PREFIX, Subject, check_apart};
+pub(crate) use archives::{BUCKET_PREFIX, Subject, check_apart, is_below};
 pub(crate) use restores::restore_where;
 pub use restores::{NewRestore, Restoring, restore};
 

@@ -2,6 +2,7 @@
 //!
 //! Every agent looks at the clock. The one that first writes the status of a schedule does its run.
 
+use crate::file_parts;
 use crate::format::Series;
 use crate::health::{self, Outcome};
 use crate::policies::{self, BackupPolicy, BackupPolicyInfo};
@@ -256,6 +257,11 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
                 Err(error) => drop(run.error.get_or_insert(format!("volume {}: {error}", group[0].name))),
             }
         }
+    }
+    if (policy.all || !policy.directories.is_empty())
+        && let Err(error) = file_parts::release_divided(local).await
+    {
+        run.error.get_or_insert(error.to_string());
     }
     for subject in policy.subjects(local).await? {
         let queued = match subject {

@@ -78,7 +78,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, cairn_nfs::clients::count(&app.handle)),
         within(deadline, app.run(async |local| cairn_admin::network::report(&local.client).await)),
         within(deadline, app.run(async |local| cairn_admin::clocks::report(&local).await)),
-        within(deadline, app.run(async |local| coverage::list(&local).await)),
+        within(deadline, app.run(async |local| coverage::recorded(&local).await)),
         within(deadline, configuration::statuses(&app.store)),
         within(deadline, cairn_admin::attachments::list(&app.store)),
         within(deadline, BillingMetrics::read(&catalog)),
@@ -306,11 +306,26 @@ fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
 
 fn backup_coverage(out: &mut Families, all: Option<&[Coverage]>) {
     let family = out.gauge("backup_coverage", &["kind", "state"], "Things that can have a backup, by their coverage.");
-    let Some(all) = all else { return };
-    for kind in CoverageKind::ALL {
+    let kinds = if all.is_some() { &CoverageKind::ALL[..] } else { &[] };
+    let all = all.unwrap_or_default();
+    for &kind in kinds {
         for state in CoverageState::ALL {
             let count = all.iter().filter(|item| item.kind == kind && item.state == state).count();
             family.set(vec![kind.name().to_owned(), state.name().to_owned()], count as f64);
+        }
+    }
+    let family = out.gauge("unprotected", &["kind"], "Things that lack the whole backup or recovery point they need.");
+    for &kind in kinds {
+        let count = all.iter().filter(|item| item.kind == kind && item.unprotected).count();
+        family.set(vec![kind.name().to_owned()], count as f64);
+    }
+    let help = "The moment of the newest whole `backup`, or shared `recovery_point`.";
+    let family = out.gauge("restorable_timestamp_seconds", &["kind", "name", "copy"], help);
+    for item in all {
+        for (copy, time) in [("backup", item.last_backup_ns), ("recovery_point", item.recovery_point_ns)] {
+            if let Some(time) = time {
+                family.set(vec![item.kind.name().to_owned(), item.name.clone(), copy.to_owned()], time as f64 / 1e9);
+            }
         }
     }
 }

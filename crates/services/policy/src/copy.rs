@@ -12,6 +12,8 @@ use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// Release 0.5.0 stored one hold for all copies of a volume on tiers.
+const SHARED_HOLDER: &str = "tier";
 const GUARD_POLL: Duration = Duration::from_millis(250);
 
 /// The volume that holds the copies of another one.
@@ -140,7 +142,8 @@ async fn send_missing(run: &Run<'_>, job: &Tracker, source: VolumeId, copy: Volu
         Box::pin(read_changes(cluster, snapshot, base, start, write)).await?;
         Box::pin(intake.finish()).await?;
         let hold = Hold { snapshot: snapshot.label.id.to_string() };
-        run.store.commit(Batch::new().put(hold_key(source, "tier"), &hold)).await?;
+        let own = hold_key(source, &format!("policy-{}", run.policy.name));
+        run.store.commit(Batch::new().put(own, &hold).delete(hold_key(source, SHARED_HOLDER))).await?;
         base = Some(snapshot);
     }
     Ok(())

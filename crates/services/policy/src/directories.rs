@@ -5,6 +5,7 @@ use crate::policy::{Policy, PolicyInfo};
 use crate::runner::{PolicyRun, owns, put_status};
 use cairn_admin::directories::normalized;
 use cairn_admin::directory_snapshots::{self, DirectorySnapshot};
+use cairn_admin::snapshot_readers::{self, Snapshot};
 use cairn_admin::{Error, Local, Result};
 use cairn_env_real::clock;
 use cairn_service::{Record, Store, Stored};
@@ -190,6 +191,9 @@ async fn take(local: &Local, path: &str, name: &str, created: &mut Vec<String>) 
 async fn prune(local: &Local, policy: &Policy, path: &str, deleted: &mut Vec<String>) -> Result<()> {
     let expired = expired(policy, snapshots(local, policy, path).await?);
     for snapshot in local.clock().await?.deletable("the retention of snapshots", expired) {
+        if snapshot_readers::has_reader(local, Snapshot::OfDirectory(snapshot.id)).await? {
+            continue;
+        }
         match directory_snapshots::delete(local, snapshot.id).await {
             Ok(()) => deleted.push(format!("{path}@{}", snapshot.name)),
             Err(error) if error.is_not_found() => {}
@@ -222,7 +226,7 @@ mod tests {
         let homes: Policy = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&homes).unwrap(), stored);
         assert_eq!(serde_json::from_str::<PolicyDirectoryStatus>(status).unwrap().path, homes.directories[0]);
-        assert_eq!(crate::choose(&[PolicyInfo::new(homes, None)], &VolumeDetails::default()), None);
+        assert!(crate::applying(&[PolicyInfo::new(homes, None)], &VolumeDetails::default()).is_empty());
     }
 
     #[test]

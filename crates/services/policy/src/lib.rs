@@ -15,8 +15,8 @@ mod scheduler;
 
 pub use directories::PolicyDirectoryStatus;
 pub use policy::{
-    PREFIX, Policy, PolicyCopy, PolicyError, PolicyInfo, PolicyStatus, RULES_PREFIX, check_name, choose, create,
-    delete, get, list, peer_name_key, update,
+    PREFIX, Policy, PolicyCopy, PolicyError, PolicyInfo, PolicyStatus, RULES_PREFIX, applying, check_name, create,
+    delete, get, list, peer_name_key, sender_to, update,
 };
 pub use retention::{Retention, stamp};
 pub use runner::{GROUP_TAG, Hold, PolicyRun, count_expired, hold_key, is_exempt, owns, run, select, time_of};

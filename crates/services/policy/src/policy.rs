@@ -1,4 +1,4 @@
-//! Policies as records, and which one applies to a volume. Format: `docs/formats/bridge.md`.
+//! Policies as records, and which of them apply to a volume. Format: `docs/formats/bridge.md`.
 
 use crate::calendar::{Calendar, DAY_SECONDS, Period};
 use crate::directories::{self, PolicyDirectoryStatus};
@@ -9,6 +9,7 @@ use cairn_admin::{Error, Result};
 use cairn_macros::boxed;
 pub use cairn_records::peers::peer_name_key;
 use cairn_service::{Batch, Record, Store, Stored};
+use cairn_stdx::ColdSort;
 use cairn_types::{NameRule, Timestamp};
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::{Deserialize, Serialize};
@@ -47,7 +48,7 @@ pub struct Policy {
     /// It applies to volumes with any of these tags, each `KEY` or `KEY=VALUE`.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// It applies to volumes of these templates that no policy selects by tag.
+    /// It applies to volumes of these templates.
     #[serde(default)]
     pub templates: Vec<String>,
     /// It applies to volumes that no other policy selects.
@@ -75,6 +76,16 @@ pub struct PolicyCopy {
     pub peer: Option<String>,
     /// The snapshots to keep there.
     pub keep: Retention,
+}
+
+impl PolicyCopy {
+    /// As in `peer dr` or `tier 2`.
+    pub(crate) fn place(&self) -> String {
+        match &self.peer {
+            Some(peer) => format!("peer {peer}"),
+            None => format!("tier {}", self.tier.unwrap_or_default()),
+        }
+    }
 }
 
 /// The last run of a policy.
@@ -231,20 +242,40 @@ impl Policy {
         }
     }
 
-    /// How specifically it selects a volume; lower is more specific.
-    fn rank(&self, volume: &VolumeDetails) -> Option<u8> {
-        let has = |tag: &String| has_tags(&[split_tag(tag)], |key| volume.tags.get(key).map(String::as_str));
-        let by_template = volume.template.as_ref().is_some_and(|template| self.templates.contains(template));
-        [(self.tags.iter().any(has), 0), (by_template, 1), (self.default, 2)]
-            .into_iter()
-            .find_map(|(applies, rank)| applies.then_some(rank))
+    fn names_tag(&self, volume: &VolumeDetails) -> bool {
+        self.tags.iter().any(|tag| has_tags(&[split_tag(tag)], |key| volume.tags.get(key).map(String::as_str)))
+    }
+
+    fn names_template(&self, volume: &VolumeDetails) -> bool {
+        volume.template.as_ref().is_some_and(|template| self.templates.contains(template))
     }
 }
 
-/// The policy of a volume: by tag, else by template, else the default. Among equals the first name wins.
-pub fn choose<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Option<&'a Policy> {
-    let ranked = policies.iter().filter_map(|PolicyInfo { policy, .. }| Some((policy.rank(volume)?, policy)));
-    ranked.min_by_key(|(rank, policy)| (*rank, &policy.name)).map(|(_, policy)| policy)
+/// The policies that apply to a volume: those that name a tag, then those that name its template, or else the default.
+pub fn applying<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Vec<&'a Policy> {
+    let all = || policies.iter().map(|info| &info.policy);
+    let mut selecting =
+        Vec::from_iter(all().filter(|policy| policy.names_tag(volume) || policy.names_template(volume)));
+    if selecting.is_empty() {
+        selecting.extend(all().filter(|policy| policy.default));
+    }
+    selecting.cold_sort_by_key(|policy| (!policy.names_tag(volume), policy.name.clone()));
+    selecting
+}
+
+/// The policy whose snapshots of a volume go to a peer. A place takes the copies of one policy only.
+pub fn sender_to<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails, peer: &str) -> Option<&'a Policy> {
+    let sends = |policy: &&Policy| policy.copy.as_ref().is_some_and(|copy| copy.peer.as_deref() == Some(peer));
+    applying(policies, volume).into_iter().find(sends)
+}
+
+/// The first two of these policies that copy to the same place, of which `name` is one. The first makes the copies.
+pub(crate) fn rivals<'a>(applying: &[&'a Policy], name: &str) -> Option<(&'a Policy, &'a Policy)> {
+    let own = *applying.iter().find(|policy| policy.name == name)?;
+    let place = own.copy.as_ref()?.place();
+    let mut sharing = applying.iter().filter(|policy| policy.copy.as_ref().is_some_and(|copy| copy.place() == place));
+    let first = *sharing.next()?;
+    Some((first, if first.name == name { *sharing.next()? } else { own }))
 }
 
 /// All policies, by name.
@@ -381,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_wins_over_a_template_and_that_over_the_default() {
+    fn all_policies_that_select_a_volume_apply_and_the_default_only_if_none_does() {
         let plain = |name: &str| Policy { name: name.into(), ..Policy::default() };
         let policies = [Policy { default: true, ..plain("a") }, Policy { templates: vec!["t".into()], ..plain("b") }];
         let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo::new(policy, None));
@@ -389,10 +420,25 @@ mod tests {
         let chosen = |class: &str, template: &str| {
             let tags = [("class".into(), class.into())].into();
             let template = Some(template.into());
-            choose(&all, &VolumeDetails { tags, template, ..VolumeDetails::default() }).unwrap().name.clone()
+            let volume = VolumeDetails { tags, template, ..VolumeDetails::default() };
+            Vec::from_iter(applying(&all, &volume).iter().map(|policy| policy.name.as_str())).join(" ")
         };
-        assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold", "b", "a"]);
-        assert_eq!(choose(&all[1..], &VolumeDetails::default()), None);
+        assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold b", "b", "a"]);
+        assert!(applying(&all[1..], &VolumeDetails::default()).is_empty());
+    }
+
+    #[test]
+    fn each_place_takes_the_copies_of_the_first_policy_that_names_it() {
+        let copying = |name: &str, peer: Option<&str>| {
+            let copy = peer.map(|peer| PolicyCopy { peer: Some(peer.into()), ..PolicyCopy::default() });
+            PolicyInfo::new(Policy { name: name.into(), copy, ..gold() }, None)
+        };
+        let all = [copying("a", None), copying("b", Some("dr")), copying("c", Some("far")), copying("d", Some("dr"))];
+        let volume = VolumeDetails { tags: [("class".into(), "gold".into())].into(), ..VolumeDetails::default() };
+        let sender = |peer| sender_to(&all, &volume, peer).map(|policy| policy.name.as_str());
+        assert_eq!(["dr", "far", "other"].map(sender), [Some("b"), Some("c"), None]);
+        let pair = |name| rivals(&applying(&all, &volume), name).map(|(first, second)| (&*first.name, &*second.name));
+        assert_eq!(["a", "b", "c", "d"].map(pair), [None, Some(("b", "d")), None, Some(("b", "d"))]);
     }
 
     #[test]

@@ -1,16 +1,18 @@
 //! One run of a policy: it takes the snapshots that are due, copies them, and deletes those that have expired.
 
-use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
+use crate::policy::{self, Policy, PolicyCopy, PolicyInfo, PolicyStatus, applying, rivals};
 use crate::{copy, directories};
 use cairn_admin::freeze::{self, FrozenGuests};
 use cairn_admin::snapshot_protection::Protected;
-use cairn_admin::{Local, Result, locks, volumes};
+use cairn_admin::snapshot_readers::{self, Snapshot, Users};
+use cairn_admin::{Error, Local, Result, locks, volumes};
 use cairn_env_real::clock;
 use cairn_macros::boxed;
 use cairn_records::mirrors::Mirrored;
 pub use cairn_records::volumes::{Hold, hold_key};
 use cairn_service::{AgreedClock, Batch, Handle, Record, Store, Stored};
 use cairn_types::{Timestamp, VolumeId};
+use cairn_wire::mds::catalog::VolumeDetails;
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::volume_keys::MIRRORS;
 use cairn_wire::mds::{MdsError, VolumeInfo};
@@ -95,14 +97,23 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
     let name = &stored.value.name;
     let run_at = clock::wall();
     let policies = policy::list(store).await?;
-    let groups = groups(local, store, &policies, name).await?;
+    let members = members(local, store, &policies, name).await?;
+    let mut displaced = BTreeMap::new();
+    for (info, details) in &members {
+        let rivals = rivals(&applying(&policies, details), name).filter(|(first, _)| first.name != *name);
+        displaced.extend(rivals.map(|(first, _)| (info.volume, place_taken(first))));
+    }
+    let groups = groups(members);
     let clock = local.clock().await?;
     let run = Run { local, store: store.clone(), policy: &stored.value, clock, outcome: RefCell::default() };
     let apply = async |group: &Vec<VolumeInfo>| {
         run.note(&group[0], run.cut(group, force).await);
         for volume in group {
             let work = Box::pin(async {
-                run.note(volume, copy::to_tier(&run, volume).await);
+                match displaced.get(&volume.volume) {
+                    Some(why) => run.note(volume, Err(Error::Refused(why.clone()))),
+                    None => run.note(volume, copy::to_tier(&run, volume).await),
+                }
                 run.note(volume, run.prune(volume).await);
             });
             run.note(volume, copy::exclusively(&run, volume.volume, work).await);
@@ -130,18 +141,34 @@ pub(crate) async fn put_status(
     }
 }
 
-/// The volumes of a policy, in the groups that are cut at one instant.
-async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &str) -> Result<Vec<Vec<VolumeInfo>>> {
+/// The volumes to which the policy `name` applies.
+async fn members(
+    local: &Local,
+    store: &Store,
+    policies: &[PolicyInfo],
+    name: &str,
+) -> Result<Vec<(VolumeInfo, VolumeDetails)>> {
     let (infos, details) = volumes::list(&local.cluster).await?;
     let locked = locked(store).await?;
+    let is_member = |(info, details): &(VolumeInfo, VolumeDetails)| {
+        let is_selected = applying(policies, details).iter().any(|policy| policy.name == name);
+        is_selected && !locked.contains(&info.volume) && !is_internal(info)
+    };
+    Ok(infos.into_iter().zip(details).filter(is_member).collect())
+}
+
+/// Divides volumes into the groups that are cut at one instant.
+fn groups(members: Vec<(VolumeInfo, VolumeDetails)>) -> Vec<Vec<VolumeInfo>> {
     let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
-    for (info, details) in infos.into_iter().zip(details) {
-        let is_chosen = choose(policies, &details).is_some_and(|chosen| chosen.name == name);
-        if is_chosen && !locked.contains(&info.volume) && !is_internal(&info) {
-            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
-        }
+    for (info, details) in members {
+        groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
     }
-    Ok(groups.into_values().collect())
+    groups.into_values().collect()
+}
+
+fn place_taken(owner: &Policy) -> String {
+    let place = owner.copy.as_ref().map(PolicyCopy::place).unwrap_or_default();
+    format!("policy `{}` copies it to {place} already, and a place takes the copies of one policy only", owner.name)
 }
 
 async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
@@ -164,11 +191,11 @@ pub async fn is_exempt(store: &Store, info: &VolumeInfo) -> Result<bool> {
     Ok(is_internal(info) || locked(store).await?.contains(&info.volume))
 }
 
-/// The volumes that a policy selects if no other competes with it, in the groups that are cut at one instant.
+/// The volumes that a policy selects if it is the only one, in the groups that are cut at one instant.
 #[boxed]
 pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo>>> {
     let store = Handle::attach(&local.client, &local.cluster).store();
-    groups(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await
+    members(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await.map(groups)
 }
 
 /// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes and
@@ -180,11 +207,21 @@ pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     let store = Handle::attach(&local.client, &local.cluster).store();
     let mut policies = policy::list(&store).await?;
     let mut count = directories::count_expired(local, &policy.clone().normalized()?, &policies).await?;
+    let stored = policies.clone();
     policies.retain(|it| it.policy.name != policy.name);
     policies.push(PolicyInfo::new(policy.clone(), None));
-    let volumes = groups(local, &store, &policies, &policy.name).await?.concat();
+    let members = members(local, &store, &policies, &policy.name).await?;
+    for (volume, details) in &members {
+        // A conflict that exists already must not keep the other settings from being changed.
+        if let Some((first, second)) = rivals(&applying(&policies, details), &policy.name)
+            && rivals(&applying(&stored, details), &policy.name).is_none()
+        {
+            let other = if first.name == policy.name { second } else { first };
+            return Err(Error::Refused(format!("volume {}: {}", volume.name, place_taken(other))));
+        }
+    }
     let run = Run { local, store, policy, clock: local.clock().await?, outcome: RefCell::default() };
-    for volume in volumes {
+    for (volume, _) in members {
         count += run.expired(volume.volume).await?.len() + copy::count_expired(&run, volume.volume).await?;
     }
     Ok(count as u64)
@@ -274,8 +311,16 @@ impl Run<'_> {
         Ok(snapshots)
     }
 
+    /// Deletes snapshots of one volume. Those that are being read stay until a later run.
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {
+        let Some(first) = snapshots.first() else { return Ok(()) };
+        let users = Users::read(self.local, first.volume).await?;
         for snapshot in self.clock.deletable("the retention of snapshots", snapshots) {
+            if users.contains(&snapshot)
+                || snapshot_readers::has_reader(self.local, Snapshot::OfVolume(snapshot.layer)).await?
+            {
+                continue;
+            }
             match self.local.cluster.delete_snapshot(snapshot.layer).await {
                 Err(error) if error.is_not_found() => continue,
                 deleted => deleted?,

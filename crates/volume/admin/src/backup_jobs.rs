@@ -21,6 +21,8 @@ pub const QUEUE: &str = "backup/jobs/queue/";
 pub const CLAIMS: &str = "backup/jobs/claims/";
 /// The prefix of the progress of unfinished jobs. It changes often, so it lies outside of what is watched.
 pub const PROGRESS: &str = "backup-log/progress/";
+/// The prefix of the jobs that have ended.
+pub const FINISHED: &str = "backup-log/finished/";
 
 /// Replaces the object keys in an error that non-admins can read.
 const REDACTED: &str = "[keys of objects, which the job shows to admins]";
@@ -108,7 +110,7 @@ impl Record for Progress {}
 impl Queued for BackupJob {
     const UNFINISHED: &'static str = QUEUE;
     const CLAIMS: &'static str = CLAIMS;
-    const FINISHED: &'static str = "backup-log/finished/";
+    const FINISHED: &'static str = FINISHED;
     const COUNTER: &'static str = "backup-log/next";
     /// The metadata servers count their own jobs from 1.
     const FIRST_ID: u64 = 1_000_000_001;
@@ -126,6 +128,11 @@ impl BackupJob {
     /// The id of the key of the backup that it makes.
     pub fn encryption_key(&self) -> Option<&str> {
         self.task.as_object()?.values().next()?["key"].as_str()
+    }
+
+    /// The global id of the snapshot of a volume that it backs up.
+    pub fn snapshot(&self) -> Option<&str> {
+        self.task["save"]["snapshot"].as_str()
     }
 
     /// Redacts the object keys in an error of this job, since only admins may see them. Errors always put them in

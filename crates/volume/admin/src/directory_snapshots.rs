@@ -229,7 +229,8 @@ pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
 }
 
 /// As [`check_none_within`]. Returns the ids of the base snapshots of backups, which are deleted with their directory.
-pub(crate) async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> {
+#[boxed]
+pub async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> {
     let path = join_path(&names_of(path)?);
     let mut all = Vec::new();
     for root in roots(local).await?.into_iter().filter(|root| Path::new(&root.path).starts_with(&path)) {

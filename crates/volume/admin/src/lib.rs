@@ -47,6 +47,7 @@ pub mod secrets;
 pub mod servers;
 pub mod settings;
 pub mod snapshot_protection;
+pub mod snapshot_readers;
 pub mod snapshots;
 pub mod space;
 pub mod syslog;

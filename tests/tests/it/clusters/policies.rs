@@ -2,7 +2,9 @@
 
 use super::{MIB, Site, Sites};
 use cairn_tests::process::{HANGS, poll};
-use serde_json::json;
+use serde_json::{Value, json};
+use std::io::Read;
+use std::process::Stdio;
 
 /// The management service runs the policy `files`, which has the directories `/srv/a,b` and `/gone`.
 fn a_missing_directory_fails_alone(site: &Site<'_>) {
@@ -28,6 +30,22 @@ fn a_missing_directory_fails_alone(site: &Site<'_>) {
     assert!(metrics.contains("cairn_policy_directory_failing{policy=\"files\",path=\"/srv/a,b\"} 0"));
     site.refused("policy create nested --keep daily=1 --directory /srv", "only one of them can have snapshots");
     site.refused("policy create two --keep daily=1 --directory /a,/b", "give each by itself");
+}
+
+/// The policy `by-template` keeps one snapshot of the volume `other`.
+fn a_snapshot_that_is_being_read_does_not_expire(site: &Site<'_>, content: &[u8]) {
+    let snapshot = site.snapshots("other").remove(0);
+    let mut export = site.command(&format!("volume export other@{snapshot} -"));
+    let mut export = export.stdout(Stdio::piped()).spawn().expect("start the export");
+    let mut pipe = export.stdout.take().expect("a pipe");
+    let mut image = vec![0];
+    pipe.read_exact(&mut image).expect("the export begins");
+    site.done("policy run by-template");
+    assert!(site.snapshots("other").contains(&snapshot));
+    pipe.read_to_end(&mut image).expect("read the image");
+    assert!(export.wait().expect("wait").success() && image == content);
+    site.done("policy run by-template");
+    assert_eq!(site.snapshots("other").len(), 1);
 }
 
 #[test]
@@ -56,8 +74,11 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     poll("the management service has run each policy", HANGS, || {
         api.list("/policies").iter().all(|it| !it["status"].is_null()).then_some(())
     });
-    assert_eq!(a.snapshots("root")[1..], a.snapshots("data"), "one instant, one name");
-    assert!(a.snapshots("data")[0].starts_with("auto-gold-") && a.snapshots("demo")[0].starts_with("auto-rest-"));
+    let mut of_data = a.snapshots("data");
+    of_data.sort();
+    assert_eq!(a.snapshots("root")[1..], of_data[1..], "one instant, one name");
+    assert!(of_data[0].starts_with("auto-by-template-"), "both of its policies apply: {of_data:?}");
+    assert!(of_data[1].starts_with("auto-gold-") && a.snapshots("demo")[0].starts_with("auto-rest-"));
     assert!(a.snapshots("other")[0].starts_with("auto-by-template-"));
 
     let doubtful = a.run("policy create typo --keep daily=1 --template fats --copy-to-tier 3").stderr;
@@ -66,6 +87,10 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     // A run waits for another one that is copying.
     std::thread::scope(|scope| [0; 3].map(|_| scope.spawn(|| a.done("policy run by-template"))).len());
 
+    a.refused("policy create rival --keep daily=1 --tag vm --copy-to quickstart2", "policy `gold` copies it to peer");
+    // Its name comes before `gold`, whose copies go on.
+    a.done("volume set data tag.team=shop");
+    a.done("policy create adhoc --every 300d --keep last=1 --tag team=shop");
     let mut disk = a.attach("root");
     for round in 0..3 {
         disk.write(&mut content, round * MIB..round * MIB + 8192);
@@ -81,6 +106,18 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     assert_eq!(theirs[1..], ours[1..]);
     b.assert_content(&format!("root@{}", ours[2]), &content);
 
+    let points =
+        || Vec::from_iter(api.list("/backup-coverage").into_iter().filter(|it| it["recovery_peer"] == "quickstart2"));
+    let is_shared = |all: &Vec<Value>| {
+        all.len() == 2 && all.iter().all(|it| it["recovery_point_ns"] == all[0]["recovery_point_ns"])
+    };
+    poll("both disks have the newest point", HANGS, || {
+        Some(points()).filter(|all| is_shared(all) && all[1]["recovery_point_ns"] == all[1]["last_snapshot_ns"])
+    });
+    a.done("volume create swap 1M --tag vm=web");
+    assert!(points().is_empty());
+    assert!(a.run("backup coverage").stderr.contains("has no recovery point of swap"));
+
     let mut small = vec![0; MIB];
     for _ in 0..2 {
         a.attach("other").write(&mut small, 4096..65536);
@@ -95,6 +132,7 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
         crate::metrics::page_with(&api, "cairn_policy_volumes").contains("cairn_policy_volumes{policy=\"gold\"} 2")
     );
 
+    a_snapshot_that_is_being_read_does_not_expire(&a, &small);
     a_missing_directory_fails_alone(&a);
 
     let tenant = api.post("/tokens", json!({"name": "tenant", "role": "operator", "tag": "tenant=a"})).expect(201);

@@ -2,6 +2,7 @@
 
 mod archives;
 mod buckets;
+mod coverage;
 mod directories;
 mod gaps;
 mod lost_site;
@@ -121,7 +122,10 @@ fn later_backups_send_only_changes_and_each_can_be_deleted_alone() {
     let fourth = back_up(&cluster, "a");
     assert!(fourth.1 < 4 * KIB, "{fourth:?}");
     check_backup(&mut cluster, &fourth.0, &last);
+    let last_backup = || json(&cluster, "backup coverage")[1]["last_backup_ns"].clone();
+    assert_eq!(last_backup(), backups(&cluster, "a")[1]["created_ns"]);
     done(&cluster, &format!("backup delete {} {}", third.0, fourth.0));
+    assert_eq!(last_backup(), Value::Null);
     assert_eq!(Vec::from_iter(files(&dir).into_keys()), [dir.join("cairn-backups.json")]);
     done(&cluster, "backup target remove nas");
     assert_eq!(snapshot_names(&cluster, "a"), ["small"]);

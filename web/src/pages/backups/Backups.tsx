@@ -110,11 +110,12 @@ function columnsOf(target: string): Columns<Backup> {
           <Source {...{ target, backup }} /> {backup.protected && <Badge>Protected</Badge>}{" "}
           {backup.verified === "ok" && <Badge>Verified</Badge>}
           <p className="muted">{backup.id}</p>
-          {backup.partial && <Status tone="warn">{`Partial: ${plural(backup.left_out ?? 0, "item")} left out`}</Status>}
+          {backup.partial && <Status tone="warn">Partial</Status>}
+          {!!backup.left_out && <p className="muted">{`${plural(backup.left_out, "item")} left out`}</p>}
           {!!backup.vanished && (
             <p className="muted">{`Lacks ${plural(backup.vanished, "version")} deleted while it ran`}</p>
           )}
-          {backup.damage && !backup.error && <Status tone="bad">{sentence(backup.damage)}</Status>}
+          {backup.damage && !backup.error && <p className="failure">{sentence(backup.damage)}</p>}
         </>
       ),
     },

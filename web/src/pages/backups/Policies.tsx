@@ -17,9 +17,11 @@ import { useSources } from "./sources";
 type Policy = Schemas["BackupPolicy"];
 type Row = Schemas["BackupPolicyInfo"];
 
-function describeOthers({ policy: { all, directories = [], buckets = [], all_buckets } }: Row): string {
+function describeOthers({ policy }: Row): string {
+  const { all, all_volumes, directories = [], buckets = [], all_buckets } = policy;
   const named = [...directories.map((path) => `directory ${path}`), ...buckets.map((name) => `bucket ${name}`)];
-  return [all && "all volumes", ...named, all_buckets && "all buckets"].filter(Boolean).join(", ");
+  const kinds = all ? ["all volumes, files and buckets"] : [all_volumes && "all volumes", all_buckets && "all buckets"];
+  return [...kinds, ...named].filter(Boolean).join(", ");
 }
 
 function columnsOf(targets: string[]): Columns<Row> {
@@ -72,9 +74,13 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
   const form = usePolicyForm(policy, {
     things: "Backups",
     keep: { daily: 7, weekly: 4, monthly: 12 },
-    others: ["all", "All volumes", policy?.all],
+    others: ["all", "All volumes, files and buckets", policy?.all],
   });
   const [sources, allBuckets] = [useSources(policy), useField(policy?.all_buckets ?? false)];
+  const allVolumes = useField(policy?.all_volumes ?? false);
+  // All of everything includes all of each kind.
+  const hasVolumes = allVolumes.value && !form.hasOthers;
+  const hasBuckets = allBuckets.value && !form.hasOthers;
   const target = useField(policy?.target ?? targets[0] ?? "");
   const full = useField(policy?.full_every ? String(policy.full_every) : "");
   const verify = useField(policy?.verify_every_seconds ? exactInterval(policy.verify_every_seconds) : "");
@@ -83,7 +89,8 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     target: target.value,
     all: form.hasOthers,
     ...sources.body,
-    all_buckets: allBuckets.value || undefined,
+    all_volumes: hasVolumes || undefined,
+    all_buckets: hasBuckets || undefined,
     full_every: parseCount(full.value) || undefined,
     verify_every_seconds: parseInterval(verify.value) || undefined,
   };
@@ -93,8 +100,10 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     target: target.value,
     ...form.options,
     ...sources.options,
-    "all-buckets": allBuckets.value,
-    "all-buckets=false": !allBuckets.value && policy?.all_buckets,
+    "all-volumes": hasVolumes,
+    "all-volumes=false": !form.hasOthers && !hasVolumes && policy?.all_volumes,
+    "all-buckets": hasBuckets,
+    "all-buckets=false": !form.hasOthers && !hasBuckets && policy?.all_buckets,
     "full-every": full.value || (policy?.full_every ? "0" : ""),
     "verify-every": verify.value || (policy?.verify_every_seconds ? "0" : ""),
   };
@@ -127,8 +136,9 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
       }}
     >
       {form.fields}
+      {!form.hasOthers && <Checkbox label="All volumes" {...allVolumes} />}
       {sources.fields}
-      <Checkbox label="All buckets" {...allBuckets} />
+      {!form.hasOthers && <Checkbox label="All buckets" {...allBuckets} />}
       <SelectField label="Target" options={targets} {...target} />
       <Fields>
         <TextField label="Every Nth backup is full" placeholder="Only the first" error={fullError} {...full} />

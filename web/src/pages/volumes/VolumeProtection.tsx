@@ -25,11 +25,13 @@ export function VolumeProtection({ volume }: { volume: Volume }) {
   return (
     <Panel title="Protection">
       <Loaded query={query}>
-        {({ snapshot_policy: snapshots, backup_policies: policies, replications, mirrors }) => (
+        {({ snapshot_policies: snapshots, backup_policies: policies, replications, mirrors }) => (
           <div className="body">
             <Facts>
               {{
-                "Snapshot policy": snapshots ? <Policy href="/policies" {...snapshots} /> : <None>None</None>,
+                "Snapshot policies": list(
+                  snapshots.map((it) => <Policy key={it.policy.name} href="/policies" {...it} />),
+                ),
                 Replication: list([
                   ...mirrors.map((it) => <Copy key="mirror" kind="Mirror" {...it} />),
                   ...replications.map((it) => <Copy key={`to ${it.peer}`} kind="Replication" {...it} />),

@@ -150,7 +150,7 @@ pub enum BackupCommand {
     /// Manages schedules of backups, with their retention.
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Lists what no policy backs up, and what has no good backup yet.
+    /// Lists what has no good backup, with its newest snapshot, backup and recovery point. It reads the targets.
     #[command(add = Facts::READS)]
     Coverage(coverage::CoverageArgs),
     /// Manages the backups of the users, keys, policies and other settings.

@@ -303,6 +303,8 @@ pub static RULES: &[Rule] = &[
         "A scheduled backup is one period late, or another has waited for its target for an hour."),
     rule("backup-failed", &[Warning], 5, Check::State(backups::failed),
         "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."),
+    rule("protection-missing", &[Warning], 15, Check::State(protection::missing),
+        "A policy's source has no whole backup, or the volumes of a replicated machine share no recovery point."),
     rule("drain-stalled", &[Warning], 5 * MINUTE, Check::State(upkeep::drain),
         "A chunk server is being removed, but no replica is being copied."),
     rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),

@@ -27,6 +27,8 @@ pub struct Protection {
     pub failing_policies: Vec<(String, String)>,
     /// The deadlines and the failures of backups.
     pub backups: cairn_backup::health::Health,
+    /// Describes each thing that lacks a whole backup or a shared recovery point.
+    pub unprotected: Vec<String>,
 }
 
 impl Protection {
@@ -47,6 +49,7 @@ impl Protection {
         Ok(Self {
             split_machines: split_machines(store, &replications, &mirrors).await.map_err(convert)?,
             backups: cairn_backup::health::read(store).await.map_err(convert)?,
+            unprotected: Vec::new(),
             replications,
             mirrors,
             unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),
@@ -91,6 +94,16 @@ pub(super) fn late(view: &View) -> Vec<Condition> {
             .run("cairn replication list", "Show the age and the last error of each")
             .run("cairn peer list", "Check the link to the other cluster")
             .run("systemctl status --all 'cairn-bridge@*'", "In both clusters, see whether the bridge runs")
+    })
+}
+
+pub(super) fn missing(view: &View) -> Vec<Condition> {
+    raise(view.protection.unprotected.clone(), "item", "Protection is missing for", |list| {
+        let effect = "After a loss, these could not be restored as their policies and replications promise.";
+        Finding::new(Warning, format!("{list}."), effect)
+            .run("cairn backup coverage", "Show the newest snapshot, backup and recovery point of each")
+            .run("cairn backup list", "Try the target from this host")
+            .run("cairn replication list", "Show which volumes of a machine are replicated")
     })
 }
 

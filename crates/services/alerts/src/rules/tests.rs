@@ -215,6 +215,7 @@ const CASES: &[Case] = &[
     (|v| v.protection.backups.deadlines.extend([(Timestamp::EPOCH, "vm1".into()), (Timestamp::MAX, "vm2".into())]),
         "backup-overdue WARNING"),
     (|v| v.protection.backups.failures.push((Timestamp::MAX, "vm1".into())), "backup-failed WARNING"),
+    (|v| v.protection.unprotected.push("volume vm1".into()), "protection-missing WARNING"),
     (|v| duty(v, "failing", 700), "duty-failing WARNING"),
     (|v| duty(v, "stalled", 700), "duty-failing WARNING"),
     (|v| duty(v, "failing", 701), ""),

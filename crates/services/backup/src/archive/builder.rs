@@ -21,6 +21,9 @@ const SPARSE_RATIO: u64 = 4;
 /// After a checkpoint, work goes on for at least so many times as long as that took.
 const REST_RATIO: u32 = 4;
 
+/// Each further listing sends only what has changed since the last, so it leaves less time for the next change.
+const RELISTINGS_MAX: u32 = 4;
+
 /// What a backup does next.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -68,6 +71,9 @@ pub(crate) struct State {
     pub left_out: u64,
     #[serde(default)]
     pub vanished: u64,
+    /// How often a bucket was listed again, because versions had vanished.
+    #[serde(default)]
+    pub relistings: u32,
     /// When an agent first lacked the key of an item.
     #[serde(default)]
     pub key_missed_ns: Option<Timestamp>,
@@ -83,6 +89,18 @@ impl State {
             size: base.map_or(0, |it| it.size),
             ..Self::default()
         }
+    }
+
+    /// Starts another comparison if versions have vanished, since they may have moved to other keys. Call it when all
+    /// that is queued is sent.
+    pub fn list_again(&mut self) -> bool {
+        let is_wanted = self.vanished > 0 && self.relistings < RELISTINGS_MAX;
+        if is_wanted {
+            self.relistings += 1;
+            self.vanished = 0;
+            self.stage = Stage::New;
+        }
+        is_wanted
     }
 
     pub fn record(&self, owner: Option<String>) -> ArchiveRecord {

@@ -134,6 +134,11 @@ fn divide<T>(items: &[T], size_of: impl Fn(&T) -> u64) -> Vec<&[T]> {
 
 /// Sends all that is queued, and completes the catalogue.
 pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> Result<()> {
+    send_pending(builder, source).await?;
+    complete(builder).await
+}
+
+pub(crate) async fn send_pending(builder: &mut Builder<'_>, source: &impl Source) -> Result<()> {
     let mut scan = Scan::prefix(vec![PENDING]);
     let mut total = builder.state.done;
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
@@ -145,7 +150,11 @@ pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> R
         let queued = rows.into_iter().map(Pending::decode).collect::<Result<Vec<_>>>()?;
         send_queued(builder, source, &queued).await?;
     }
-    scan = Scan::prefix(vec![SPARSE]);
+    Ok(())
+}
+
+pub(crate) async fn complete(builder: &mut Builder<'_>) -> Result<()> {
+    let mut scan = Scan::prefix(vec![SPARSE]);
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
         for some in rows.chunks(GROUPS_MAX) {
             repack(builder, some).await?;

@@ -14,7 +14,7 @@ mod status;
 pub(crate) use duty::run;
 pub use file::Header;
 pub use status::{Failure, Status, statuses};
-pub(crate) use status::{deadlines, forget};
+pub(crate) use status::{deadlines, forget, record_failure};
 
 use crate::format::Series;
 use crate::requests::whole_millis;
@@ -32,6 +32,7 @@ use serde::Serialize;
 use std::time::Duration;
 use utoipa::ToSchema;
 
+pub(crate) const GONE: &str = "the backup of the configuration is gone";
 const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 30, weekly: 0, monthly: 12 };
 
 /// A backup of the configuration.
@@ -71,6 +72,12 @@ pub(crate) fn needs_key(target: &str) -> cairn_admin::Error {
 pub async fn list(local: &Local, target: &str) -> cairn_admin::Result<Vec<ConfigurationBackup>> {
     let storage = targets::open(&crate::store(local), target).await?.storage;
     Ok(file::ids(&storage).await?.iter().map(|id| ConfigurationBackup::of(local, id)).collect())
+}
+
+/// True if a target no longer has the backup that was last confirmed there.
+pub(crate) async fn is_gone(store: &cairn_service::Store, storage: &Storage, target: &str) -> Result<bool> {
+    let Some(confirmed) = status::read(store, target).await?.backup else { return Ok(false) };
+    Ok(file::ids(storage).await?.iter().all(|id| id.to_string() != confirmed))
 }
 
 /// Backs up the configuration from this host, unless the target has it as it is now. Returns the backup that holds it.

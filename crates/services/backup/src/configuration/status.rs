@@ -80,7 +80,7 @@ pub(super) async fn record_success(store: &Store, target: &str, id: &Configurati
     Ok(())
 }
 
-pub(super) async fn record_failure(store: &Store, target: &str, error: String, now: Timestamp) -> Result<()> {
+pub(crate) async fn record_failure(store: &Store, target: &str, error: String, now: Timestamp) -> Result<()> {
     let mut status = read(store, target).await?;
     let since = status.failure.map_or(now, |failure| failure.since_ns);
     status.failure = Some(Failure { since_ns: since, error });

@@ -231,7 +231,7 @@ pub struct Manifest {
 impl Manifest {
     pub(crate) const SIZE_MAX: u64 = 1 << 20;
 
-    /// The number of items that it could not read. A backup with any is partial.
+    /// The number of items that it could not read.
     pub(crate) fn left_out(&self) -> u64 {
         self.archive.as_ref().map_or(0, |archive| archive.left_out)
     }
@@ -239,6 +239,11 @@ impl Manifest {
     /// The number of versions that were deleted before it could read them.
     pub(crate) fn vanished(&self) -> u64 {
         self.archive.as_ref().map_or(0, |archive| archive.vanished)
+    }
+
+    /// The number of items that it lacks for either reason. Only a backup without any is whole.
+    pub(crate) fn lacking(&self) -> u64 {
+        self.left_out().saturating_add(self.vanished())
     }
 
     /// The moment whose data it holds.

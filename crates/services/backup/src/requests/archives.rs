@@ -18,7 +18,7 @@ use std::path::Path;
 pub(crate) const BUCKET_PREFIX: &str = "bucket/";
 
 /// True if both name directories, and `inner` is below `outer`.
-pub(super) fn is_below(inner: &str, outer: &str) -> bool {
+pub(crate) fn is_below(inner: &str, outer: &str) -> bool {
     outer.starts_with('/') && Path::new(inner) != Path::new(outer) && Path::new(inner).starts_with(outer)
 }
 

@@ -136,7 +136,6 @@ impl NewRestore {
         if self.path.is_none() && self.path_hex.is_none() && self.key.is_none() && self.prefix.is_none() {
             found.skipped.extend(found.backups.iter().filter_map(|backup| omissions::left_out(&all, backup)));
         }
-        found.warnings.extend(found.backups.iter().filter_map(omissions::vanished));
         found.warnings.extend(omissions::too_late(&all, &later, is_selected));
         Ok(found)
     }

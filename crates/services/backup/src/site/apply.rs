@@ -7,7 +7,7 @@ use crate::configuration::document::Configuration;
 use crate::configuration::file::ConfigurationId;
 use crate::configuration::records::{Action, AnyRecord};
 use crate::format::{SourceKind, VolumeSettings};
-use crate::policies::{self, BackupPolicy};
+use crate::policies::{self, BackupPolicy, PolicyRecord};
 use crate::targets::{self, BackupTarget, CREDENTIALS};
 use crate::tasks::archive::buckets;
 use crate::tasks::restore::placement;
@@ -94,7 +94,7 @@ impl Applier<'_> {
             Action::NvmeSubsystem => exports::nvme_subsystem(self, step, typed(record)?).await,
             Action::NfsExport => exports::nfs_export(local, record).await,
             Action::SnapshotPolicy => self.snapshot_policy(typed(record)?).await,
-            Action::BackupPolicy => self.backup_policy(typed(record)?).await,
+            Action::BackupPolicy => self.backup_policy(typed::<PolicyRecord>(record)?.into()).await,
             Action::HaSettings => {
                 let settings: cairn_ha::model::Cluster = typed(record)?;
                 cairn_ha::operations::set_config(store, &settings.config.pairs()).await.map(|()| None)
@@ -107,25 +107,28 @@ impl Applier<'_> {
         self.content.records.get(key).unwrap_or(&Value::Null)
     }
 
-    /// The target has its former settings, but the place and the credentials that have just worked.
+    /// The target has its former settings, but the place and the credentials that have just worked. Nothing is sent to
+    /// it until the recovery takes over.
     pub async fn add_source_target(&self) -> Result<()> {
         let former: BackupTarget = typed(self.record(&targets::key(&self.content.target)))?;
+        let take_over = self.request.take_over;
         let target = BackupTarget {
             name: self.target.to_owned(),
             encryption_key: former.encryption_key,
             bandwidth_limit: former.bandwidth_limit,
-            metadata: former.metadata,
-            configuration: former.configuration,
+            metadata: former.metadata && take_over,
+            configuration: if take_over { former.configuration } else { Some(false) },
             ..self.request.place.clone()
         };
-        match self.store.get::<BackupTarget>(&targets::key(self.target)).await? {
-            None => targets::add(self.local, target).await.map(drop),
-            // The restored policies would send in plain what they used to encrypt.
-            Some(present) if present.value.encryption_key.is_none() => {
-                targets::update(self.local, self.target, target).await.map(drop)
-            }
-            Some(_) => Ok(()),
+        let Some(present) = self.store.get::<BackupTarget>(&targets::key(self.target)).await? else {
+            return targets::add(self.local, target).await.map(drop);
+        };
+        let is_resumed = take_over && !present.value.takes_configuration() && super::is_paused(&self.store).await?;
+        // Without a key, the restored policies would send in plain what they used to encrypt.
+        if is_resumed || present.value.encryption_key.is_none() {
+            targets::update(self.local, self.target, target).await?;
         }
+        Ok(())
     }
 
     /// It is not contacted, since that would mark an empty mount point as a target.

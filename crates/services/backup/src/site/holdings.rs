@@ -2,10 +2,9 @@
 
 use super::{Item, ItemState, Recovered};
 use crate::configuration::document::{Configuration, Holding};
-use crate::coverage::CoverageKind;
 use crate::format::{SHOWN_DIGITS, Series, SourceKind};
 use crate::receipts;
-use cairn_admin::{Local, Result, volumes};
+use cairn_admin::{Local, Result, directories, volumes};
 use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
 
@@ -18,11 +17,15 @@ impl Holdings {
         let volumes = volumes::infos(&local.cluster).await?;
         let names = BTreeMap::from_iter(volumes.iter().map(|info| (info.volume.0, &info.name)));
         let mut restored = BTreeMap::new();
+        let has_whole_tree = !super::whole_tree::restored_inodes(local, cluster).await?.is_empty();
         for holding in &content.inventory {
             let series = Series { cluster: cluster.to_owned(), volume: holding.id, kind: holding.kind.source() };
             let mut results = receipts::results(local, &series).await?;
             if series.is_own(local) {
                 results.insert(0, holding.id);
+            }
+            if has_whole_tree && series.kind == SourceKind::Directory && results.is_empty() {
+                results.extend(directories::get(local, &holding.name).await.ok().map(|directory| directory.inode));
             }
             if series.kind.is_volume() {
                 results.retain(|id| names.contains_key(id));
@@ -44,7 +47,8 @@ impl Holdings {
         {
             let name = describe(holding);
             if holding.targets.is_empty() {
-                report.warnings.push(format!("not restored, and no policy backed it up: {name}"));
+                let detail = Some("it is not back, and no policy backed it up".to_owned());
+                report.items.push(Item { part: "data", name, state: ItemState::Failed, detail });
                 continue;
             }
             let advice = match holding.targets.iter().find(|target| **target != content.target) {
@@ -71,8 +75,5 @@ pub(super) fn rehearse(content: &Configuration, state: ItemState, report: &mut R
 }
 
 fn describe(holding: &Holding) -> String {
-    match holding.kind {
-        CoverageKind::Files => format!("the files in {}", holding.name),
-        kind => format!("{} {}", kind.name(), holding.name),
-    }
+    holding.kind.describe(&holding.name)
 }

@@ -1,14 +1,17 @@
 //! Records which backup a cluster is recovered from, and which settings are back.
 
+use super::NewRecovery;
 use super::plan::Step;
 use crate::configuration::file::ConfigurationId;
 use crate::tasks::archive::buckets;
 use cairn_admin::{Error, Local, Result, files, volumes};
-use cairn_service::{Batch, Record};
+use cairn_service::{Batch, Record, Store};
 use cairn_stdx::checksum::crc64;
 use serde::{Deserialize, Serialize};
 
 const RECOVERY: &str = "backup-log/site";
+/// Exists from the first run of a recovery until one takes over. Alerts follow its prefix.
+const PAUSED: &str = "backup/site-paused";
 
 #[derive(Serialize, Deserialize)]
 struct Source {
@@ -35,7 +38,8 @@ pub(super) async fn begun(local: &Local) -> Result<Option<String>> {
 }
 
 /// Refuses a cluster that is in use, because a recovery replaces its settings.
-pub(super) async fn begin(local: &Local, id: &ConfigurationId, force: bool) -> Result<()> {
+pub(super) async fn begin(local: &Local, id: &ConfigurationId, request: &NewRecovery) -> Result<()> {
+    let force = request.force;
     match begun(local).await? {
         Some(earlier) if earlier == id.to_string() => return Ok(()),
         Some(earlier) if !force => {
@@ -52,7 +56,19 @@ pub(super) async fn begin(local: &Local, id: &ConfigurationId, force: bool) -> R
              names, so use a new cluster, or give --force"
         )));
     }
+    if !request.take_over {
+        write(local, PAUSED, id).await?;
+    }
     write(local, RECOVERY, id).await
+}
+
+/// True in a cluster that was recovered, and does not act for the original yet.
+pub(crate) async fn is_paused(store: &Store) -> Result<bool> {
+    Ok(store.get::<Source>(PAUSED).await?.is_some())
+}
+
+pub(super) async fn end_pause(store: &Store) -> Result<()> {
+    Ok(store.commit(Batch::new().delete(PAUSED)).await.map(drop)?)
 }
 
 pub(super) fn describe_leftovers(earlier: &str) -> String {

@@ -25,6 +25,7 @@ use cairn_admin::keys::{SecretSource, WrappedKey};
 use cairn_admin::{Error, Local, Result};
 use cairn_macros::boxed;
 use holdings::Holdings;
+pub(crate) use journal::is_paused;
 use keyring::Keyring;
 use plan::Stage;
 use serde::Serialize;
@@ -48,6 +49,9 @@ pub const PARTS: [&str; 14] = [
     "policies",
 ];
 
+/// These act outside the cluster in the name of the original, which in a drill still runs.
+const OUTWARD_PARTS: [&str; 4] = ["alerts", "targets", "peers", "policies"];
+
 /// A site to recover.
 pub struct NewRecovery {
     /// The place of the target, and its credentials.
@@ -60,6 +64,8 @@ pub struct NewRecovery {
     pub configuration: Option<String>,
     /// The entries of [`PARTS`] to leave out.
     pub skip: Vec<String>,
+    /// Says that the original is gone. Without it, its peers, targets and alert channels get nothing from this cluster.
+    pub take_over: bool,
     /// Allows a cluster that holds data.
     pub force: bool,
     /// Its cluster, time and placement apply to the configuration too.
@@ -78,6 +84,8 @@ pub enum ItemState {
     Kept,
     /// Its part was left out.
     Skipped,
+    /// It waits for a run that takes over.
+    Paused,
     /// It is not back, or not all of it.
     Failed,
 }
@@ -174,7 +182,7 @@ impl<'a> Recovery<'a> {
     /// Restores the keys, the target, and the settings on which the data depends.
     #[boxed]
     pub async fn begin(&mut self) -> Result<()> {
-        journal::begin(self.local, &self.id, self.request.force).await?;
+        journal::begin(self.local, &self.id, self.request).await?;
         self.keyring.install(self.local).await?;
         self.report.items.extend(self.keyring.items(ItemState::Restored));
         self.run(Stage::Encryption).await?;
@@ -211,7 +219,12 @@ impl<'a> Recovery<'a> {
                 let text = format!("{} ({}) is left out, because the backup of / is later", backup.name, backup.id);
                 warnings.borrow_mut().push(text);
             }
-            !is_in_tree
+            let is_divided = !self.has_whole_tree && backup.name == "/";
+            if is_divided {
+                let text = format!("/ ({}) is left out, because its directories have later backups", backup.id);
+                warnings.borrow_mut().push(text);
+            }
+            !is_in_tree && !is_divided
         };
         let mut begun =
             Box::pin(requests::restore_where(self.local, &self.target, &request, &names, &is_wanted)).await?;
@@ -257,6 +270,9 @@ impl<'a> Recovery<'a> {
             self.holdings.compare(&self.content, &self.id.cluster, &mut self.report);
         }
         self.run(Stage::AfterData).await?;
+        if self.request.take_over {
+            journal::end_pause(&crate::store(self.local)).await?;
+        }
         self.note_manual_work();
         Ok(self.report)
     }
@@ -282,7 +298,11 @@ impl<'a> Recovery<'a> {
             return Ok(ItemState::Skipped);
         }
         let is_done = journal::is_done(self.local, &self.id, step).await?;
-        Ok(if is_done { ItemState::Kept } else { ItemState::Planned })
+        if is_done {
+            return Ok(ItemState::Kept);
+        }
+        let is_paused = !self.request.take_over && OUTWARD_PARTS.contains(&step.part);
+        Ok(if is_paused { ItemState::Paused } else { ItemState::Planned })
     }
 
     /// A step that fails does not stop the others.

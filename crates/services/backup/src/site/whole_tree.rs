@@ -17,7 +17,7 @@ fn root_series(cluster: &str) -> Series {
     Series { cluster: cluster.to_owned(), volume: InodeId::ROOT.0, kind: SourceKind::Directory }
 }
 
-async fn restored_inodes(local: &Local, cluster: &str) -> Result<Vec<u64>> {
+pub(super) async fn restored_inodes(local: &Local, cluster: &str) -> Result<Vec<u64>> {
     receipts::results(local, &root_series(cluster)).await
 }
 

@@ -7,6 +7,7 @@
 //! the space of later backups still returns.
 
 use super::{Attempt, Task, backups_in_use};
+use crate::checks::Damaged;
 use crate::format::{BackupId, Manifest, Series};
 use crate::presence::{self, Marks};
 use crate::repository::{Listed, Repository};
@@ -35,32 +36,34 @@ pub(crate) fn job(local: &Local, target: &str, volume: &str, backups: Vec<Backup
 }
 
 /// The backups of a series that a policy has made and no longer keeps.
-pub(crate) async fn expired(repository: &Repository, series: &Series, rules: Rules<'_>) -> Result<Vec<BackupId>> {
+pub(crate) async fn expired(
+    repository: &Repository,
+    damaged: &Damaged,
+    series: &Series,
+    rules: Rules<'_>,
+) -> Result<Vec<BackupId>> {
     let (ids, protected) = repository.ids_and_protected(Some(series)).await?;
     let (policy, keep, time_zone) = rules;
     let all = repository.read(ids).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
     own.cold_sort_by_key(|backup| backup.id.time_ns);
-    let expired = outside_retention(&own, keep, time_zone).into_iter();
+    let expired = outside_retention(&own, damaged, keep, time_zone).into_iter();
     Ok(expired.filter(|id| !protected.contains(id)).collect())
 }
 
-/// `all` is oldest first. A partial backup that stays also keeps the last whole one before it.
-fn outside_retention(all: &[Manifest], keep: Retention, time_zone: Option<&str>) -> BTreeSet<BackupId> {
-    let expired = keep.expired(time_zone, all.iter().collect(), |backup| backup.point_in_time());
-    let mut expired = BTreeSet::from_iter(expired.into_iter().map(|backup| backup.id.clone()));
-    let mut last_whole = None;
-    for backup in all {
-        if backup.left_out() == 0 {
-            last_whole = Some(&backup.id);
-        } else if !expired.contains(&backup.id)
-            && let Some(whole) = last_whole
-        {
-            expired.remove(whole);
-        }
-    }
-    expired
+/// `all` is oldest first. Whole backups are counted among themselves, so a partial or damaged one displaces none.
+fn outside_retention(
+    all: &[Manifest],
+    damaged: &Damaged,
+    keep: Retention,
+    time_zone: Option<&str>,
+) -> BTreeSet<BackupId> {
+    let is_whole = |backup: &&Manifest| backup.lacking() == 0 && !damaged.contains(&backup.id);
+    let expired_among = |backups: Vec<_>| keep.expired(time_zone, backups, |backup: &&Manifest| backup.point_in_time());
+    let whole = expired_among(all.iter().filter(is_whole).collect());
+    let others = expired_among(all.iter().collect()).into_iter().filter(|backup| !is_whole(backup));
+    others.chain(whole).map(|backup| backup.id.clone()).collect()
 }
 
 /// Queues the deletion of those.
@@ -71,7 +74,8 @@ pub(crate) async fn expire(
     rules: Rules<'_>,
 ) -> Result<()> {
     let Attempt { local, store, job: ours, .. } = attempt;
-    let mut expired = expired(repository, series, rules).await?;
+    let damaged = Damaged::read(store, &ours.target).await?;
+    let mut expired = expired(repository, &damaged, series, rules).await?;
     let clock = local.clock().await?;
     if expired.is_empty() || !clock.allows_expiry("the retention of backups") {
         return Ok(());
@@ -259,20 +263,33 @@ mod tests {
     use crate::catalog::tests::backup;
     use crate::format::ArchiveRecord;
 
+    /// Each letter is a backup: whole, with items left out, with vanished ones, or damaged. Returns those that stay.
+    fn kept_by_last_2(backups: &str) -> String {
+        let mut all = Vec::new();
+        let mut damaged = Damaged::default();
+        for (second, letter) in (1..).zip(backups.chars()) {
+            let left_out = u64::from(letter == 'l');
+            let archive = ArchiveRecord { left_out, vanished: u64::from(letter == 'v'), ..ArchiveRecord::default() };
+            let manifest = Manifest { archive: Some(archive), ..backup('a', 1, "/a", second, &[]).1.unwrap() };
+            damaged.0.extend((letter == 'd').then(|| manifest.id.to_string()));
+            all.push(manifest);
+        }
+        let expired = outside_retention(&all, &damaged, Retention { last: 2, ..Retention::default() }, None);
+        let shown = |(backup, letter): (&Manifest, char)| if expired.contains(&backup.id) { '-' } else { letter };
+        all.iter().zip(backups.chars()).map(shown).collect()
+    }
+
     #[test]
-    fn retention_keeps_the_last_whole_backup_before_each_partial_one_that_it_keeps() {
-        let expired = |left_out: &[u64]| {
-            let mut all = Vec::new();
-            for (second, &left_out) in (1..).zip(left_out) {
-                let archive = Some(ArchiveRecord { left_out, ..ArchiveRecord::default() });
-                all.push(Manifest { archive, ..backup('a', 1, "/a", second, &[]).1.unwrap() });
-            }
-            let expired = outside_retention(&all, Retention { last: 2, ..Retention::default() }, None);
-            Vec::from_iter(expired.iter().map(|id| id.time_ns.as_secs()))
-        };
-        assert_eq!(expired(&[0, 0, 1, 1, 1]), [1, 3]);
-        assert_eq!(expired(&[0, 0, 1, 1, 0]), [1, 3]);
-        assert_eq!(expired(&[0, 1, 0, 0]), [1, 2]);
-        assert_eq!(expired(&[1, 1, 1]), [1]);
+    fn only_a_whole_backup_displaces_a_whole_one() {
+        for (backups, kept) in [
+            ("wwlll", "ww-ll"),
+            ("wwwvv", "-wwvv"),
+            ("wwdd", "wwdd"),
+            ("wwllw", "-w-lw"),
+            ("wlww", "--ww"),
+            ("lvl", "-vl"),
+        ] {
+            assert_eq!(kept_by_last_2(backups), kept);
+        }
     }
 }

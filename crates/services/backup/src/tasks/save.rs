@@ -185,9 +185,9 @@ impl Saving<'_> {
             self.copy(changes, &uploader, &mut tree, &mut checkpoint, total).await
         };
         futures::future::try_join(Box::pin(copy), Box::pin(check)).await?;
-        self.publish(&tree, &checkpoint).await?;
+        let manifest = self.publish(&tree, &checkpoint).await?;
         attempt.save(total, total, &Checkpoint { is_published: true, ..checkpoint }).await?;
-        newest::record(attempt, checkpoint.time_ns).await
+        newest::record(attempt, &manifest).await
     }
 
     async fn copy(
@@ -214,7 +214,7 @@ impl Saving<'_> {
         save(tree, COMPLETE, total).await
     }
 
-    async fn publish(&self, tree: &Tree, checkpoint: &Checkpoint) -> Result<()> {
+    async fn publish(&self, tree: &Tree, checkpoint: &Checkpoint) -> Result<Manifest> {
         let local = &self.attempt.local;
         let volume = volumes::get(local, self.snapshot.volume).await?;
         let manifest = Manifest {
@@ -248,7 +248,8 @@ impl Saving<'_> {
             },
             archive: None,
         };
-        self.lineage.publish(&manifest).await
+        self.lineage.publish(&manifest).await?;
+        Ok(manifest)
     }
 
     /// Deletes the snapshots that this one replaces as the base, and the backups that its policy no longer keeps.

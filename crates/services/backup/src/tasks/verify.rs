@@ -31,8 +31,8 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
         // A restore passes over the pages that only the next backup needs.
         presence::check(&repository.storage, &objects, &manifest).await?;
     }
-    if manifest.left_out() > 0 {
-        attempt.remark(format!("it is partial, and lacks {} item(s)", manifest.left_out()));
+    if manifest.lacking() > 0 {
+        attempt.remark(format!("it is partial, and lacks {} item(s)", manifest.lacking()));
     }
     // A new cluster would need the keys too.
     for id in manifest.key.iter().chain(&manifest.settings.encryption_key) {

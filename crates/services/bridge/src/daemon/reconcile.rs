@@ -76,10 +76,8 @@ impl Bridge {
         for (info, details) in
             volumes.filter(|(it, _)| !skipped.contains(&it.volume) && !it.name.starts_with(".incoming-"))
         {
-            let policy = cairn_policy::choose(&policies, details);
             for peer in &peers {
-                let policy =
-                    policy.filter(|it| it.copy.as_ref().is_some_and(|it| it.peer.as_ref() == Some(&peer.name)));
+                let policy = cairn_policy::sender_to(&policies, details, &peer.name);
                 let matching = rules.iter().filter(|it| selects(&it.value, peer, info.volume.0, details, &known));
                 let rule = matching.map(|it| &it.value).min_by_key(|it| std::cmp::Reverse(it.schedule.keep));
                 let old = existing.remove(&(info.volume.0, peer.fingerprint.clone()));

@@ -11,9 +11,9 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_configuration_backups, create_configuration_backup))
 }
 
-/// Lists the configuration and each volume, directory and bucket, with what backs it up.
+/// Lists the configuration and each volume, directory and bucket, with its newest snapshot, backup and recovery point.
 ///
-/// It names directories, so it needs the role operator.
+/// It reads the targets. It names directories, so it needs the role operator.
 #[utoipa::path(get, path = "/backup-coverage", tag = "backups", params(PageQuery),
     responses((status = 200, body = Page<Coverage>)))]
 async fn list_backup_coverage(_: Operator, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Coverage>>> {

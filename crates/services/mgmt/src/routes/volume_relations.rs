@@ -56,8 +56,10 @@ struct VolumeConsumer {
 /// The policies and the copies in other clusters that a volume has.
 #[derive(Serialize, ToSchema)]
 struct VolumeProtection {
-    /// The policy that takes its snapshots.
+    /// The first of `snapshot_policies`.
     snapshot_policy: Option<PolicyInfo>,
+    /// The policies that take its snapshots.
+    snapshot_policies: Vec<PolicyInfo>,
     /// The policies that back it up.
     backup_policies: Vec<BackupPolicyInfo>,
     replications: Vec<Replication>,
@@ -119,7 +121,7 @@ fn clients(sessions: &[SessionInfo], serving: &[ClientId], holder: Option<Client
     sessions.iter().filter(|it| holder == Some(it.client) || serving.contains(&it.client)).map(describe).collect()
 }
 
-/// Shows the snapshot policy, the backup policies, the replications and the mirror of a volume.
+/// Shows the snapshot policies, the backup policies, the replications and the mirror of a volume.
 #[utoipa::path(get, path = "/volumes/{volume}/protection", tag = "volumes", params(VolumePath),
     responses((status = 200, body = VolumeProtection)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
@@ -135,9 +137,12 @@ async fn get_volume_protection(
     });
     let (id, details, is_exempt) = found.await?;
     let policies = cairn_policy::list(&app.store).await?;
-    let chosen = cairn_policy::choose(&policies, &details).filter(|_| !is_exempt).map(|policy| policy.name.clone());
+    let applying = cairn_policy::applying(&policies, &details).into_iter().filter(|_| !is_exempt);
+    let info_of = |policy: &cairn_policy::Policy| policies.iter().find(|info| info.policy.name == policy.name).cloned();
+    let snapshot_policies = Vec::from_iter(applying.filter_map(info_of));
     let mut protection = VolumeProtection {
-        snapshot_policy: policies.into_iter().find(|it| Some(&it.policy.name) == chosen.as_ref()),
+        snapshot_policy: snapshot_policies.first().cloned(),
+        snapshot_policies,
         backup_policies: cairn_backup::policies::list(&app.store).await?,
         replications: replication::list(&app.store).await?,
         mirrors: mirror::list(&app.store).await?,

@@ -166,7 +166,7 @@ fn has_server(claim: &Claim, sessions: &[SessionInfo]) -> bool {
     sessions.iter().any(|info| Some(info.client.0) == claim.session)
 }
 
-async fn is_void(cluster: &Cluster, claim: &Claim) -> Result<bool> {
+pub(crate) async fn is_void(cluster: &Cluster, claim: &Claim) -> Result<bool> {
     if claim.is_lost {
         return Ok(true);
     }

@@ -7,6 +7,7 @@ use crate::file_clones::tree::{self, Original};
 use crate::file_clones::with_action;
 use crate::files::kind_name;
 use crate::jobs::activities::{Kind, Tracker};
+use crate::snapshot_readers::{Reader, Snapshot};
 use crate::{Error, Local, Result};
 use cairn_macros::boxed;
 use cairn_types::InodeId;
@@ -86,7 +87,10 @@ pub async fn restore(
         Some(()) => Err(Error::Refused("the restore was interrupted, and nothing was restored".to_owned())),
         None => Ok(()),
     };
-    job.run(Box::pin(resolved.run(local, &job, &check_stop))).await
+    let reader = Reader::begin(local, &[Snapshot::OfDirectory(request.snapshot.id)]).await;
+    let outcome = job.run(Box::pin(resolved.run(local, &job, &check_stop))).await;
+    reader.end().await;
+    outcome
 }
 
 impl Resolved {

@@ -4,6 +4,7 @@ use super::encoder::Qcow2Encoder;
 use super::leftovers::Transfer;
 use super::{OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
 use crate::jobs::activities::{Kind, Tracker};
+use crate::snapshot_readers::{self, Reader};
 use crate::transfer::{self, Piece};
 use crate::{Error, Local, locks, snapshots, volumes};
 use cairn_env_real::{clock, runtime};
@@ -89,7 +90,12 @@ async fn run<T>(
         unless_stopped(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await
     };
     let volume = match subject {
-        Subject::Snapshot(info) => return read(info.clone()).await,
+        Subject::Snapshot(info) => {
+            let reader = Reader::begin(local, &[snapshot_readers::Snapshot::OfVolume(info.layer)]).await;
+            let outcome = read(info.clone()).await;
+            reader.end().await;
+            return outcome;
+        }
         Subject::Volume(info) => info,
     };
     let transfer = Transfer::begin(local, Some(volume.volume)).await?;

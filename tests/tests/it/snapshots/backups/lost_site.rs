@@ -203,8 +203,9 @@ fn a_backup_of_the_root_returns_to_the_root_and_a_missing_volume_is_named() {
     let new = Cluster::start_sized(4 * HANGS, "512M");
     done(&new, "volume create late 1M");
     let recover = format!("backup recover-site {target} --key-file {}", secret_file(&new));
+    // They are `late`, its namespace, and `demo`, which no policy has selected.
     for host in ["app2", "app3"] {
-        refused(&new, &recover, 1, "2 item(s) are not back");
+        refused(&new, &recover, 1, "3 item(s) are not back");
         check_tree(&new.mount().join("projects"), &tree);
         assert!(!new.mount().join("recovered-root").exists());
         done(&new, &format!("nvme host create fast nqn.2014-08.org.example:{host}"));

@@ -68,9 +68,12 @@ pub struct BackupPolicyArgs {
     target: TargetName,
     #[command(flatten)]
     schedule: PolicyScheduleArgs,
-    /// Applies to all volumes.
+    /// Applies to all volumes, files and buckets.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     all: Option<bool>,
+    /// Applies to all volumes.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    all_volumes: Option<bool>,
     /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.
     #[arg(long, value_name = "PATH")]
     #[arg(add = DirectoryArg::Always)]
@@ -109,6 +112,7 @@ impl BackupPolicyArgs {
             name: self.name.clone(),
             target: self.target.target.clone().unwrap_or(new.target),
             all: self.all.unwrap_or(new.all),
+            all_volumes: self.all_volumes.unwrap_or(new.all_volumes && self.all.is_none()),
             full_every: self.full_every.or(new.full_every).filter(|count| *count > 0),
             verify_every_seconds: self.verify_every.or(new.verify_every_seconds).filter(|seconds| *seconds > 0),
             ..new
@@ -119,6 +123,11 @@ impl BackupPolicyArgs {
     fn change(&self, context: &Context, old: BackupPolicy, is_new: bool) -> Result<BackupPolicyInfo> {
         let before = old.keep;
         let new = self.apply(old);
+        if new.all && [self.all_volumes, self.all_buckets].contains(&Some(false)) {
+            return Err(usage(
+                "the policy applies to everything; give --all=false, and name what it is to keep saving",
+            ));
+        }
         let impact = context.with_local(async |local| Ok(policies::impact(local, &new, self.dry_run).await?))?;
         let subject = if is_new || before == new.keep {
             format!("keeping {}", new.keep)
@@ -191,7 +200,13 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<Report> 
 fn print(all: &[BackupPolicyInfo]) {
     let row = |BackupPolicyInfo { policy, status, .. }: &BackupPolicyInfo| {
         let schedule = policy.schedule();
-        let mut chosen = if policy.all { vec!["all volumes".to_owned()] } else { selectors(&schedule) };
+        let mut chosen = if policy.all {
+            vec!["all volumes, files and buckets".to_owned()]
+        } else if policy.all_volumes {
+            vec!["all volumes".to_owned()]
+        } else {
+            selectors(&schedule)
+        };
         chosen.extend(policy.directories.iter().map(|path| format!("directory {path:?}")));
         chosen.extend(policy.buckets.iter().map(|name| format!("bucket {name}")));
         chosen.extend(policy.all_buckets.then(|| "all buckets".to_owned()));

@@ -52,6 +52,10 @@ pub struct RecoverArgs {
     /// Most bytes per second, such as 100M. Default: no limit.
     #[arg(long, value_name = "SIZE", value_parser = crate::units::rate)]
     bandwidth_limit: Option<u64>,
+    /// Says that the original is gone: this cluster uses its peers, targets, policies and alert channels. Without it
+    /// they are paused, as for a drill.
+    #[arg(long)]
+    take_over: bool,
     /// Allows a cluster that holds data. Its users and settings with the same names are replaced.
     #[arg(short = 'f', long)]
     force: bool,
@@ -70,6 +74,7 @@ impl RecoverArgs {
             key_exports: self.key_export.iter().map(|file| key::read_export(file)).collect::<Result<_>>()?,
             configuration: self.configuration.clone(),
             skip: self.skip.clone(),
+            take_over: self.take_over,
             force: self.force,
             data: NewRestore {
                 cluster: self.filter.from_cluster.clone(),
@@ -133,7 +138,11 @@ async fn restore_data(local: &Local, recovery: &mut Recovery<'_>) -> Result<()> 
 }
 
 fn conclude(recovered: Recovered, shown_count: usize) -> Report {
-    let warnings = Vec::from_iter(recovered.warnings[shown_count..].iter().map(|text| escape(text).to_string()));
+    let mut warnings = Vec::from_iter(recovered.warnings[shown_count..].iter().map(|text| escape(text).to_string()));
+    if recovered.items.iter().any(|item| item.state == ItemState::Paused) {
+        let advice = "unless this is a drill, repeat the command with --take-over";
+        warnings.push(format!("this cluster makes no backups, replicates nothing and sends no alerts; {advice}"));
+    }
     let verdict = match recovered.items.iter().filter(|item| item.state == ItemState::Failed).count() {
         0 => Ok(()),
         count => {
@@ -150,6 +159,7 @@ fn row(item: &Item) -> [String; 3] {
         ItemState::Restored => "restored",
         ItemState::Kept => "kept",
         ItemState::Skipped => "skipped",
+        ItemState::Paused => "paused",
         ItemState::Failed => "failed",
     };
     let text = item.detail.as_ref().map_or_else(|| item.name.clone(), |detail| format!("{}: {detail}", item.name));

@@ -127,6 +127,7 @@ fn troubled() -> View {
         ha: troubled_ha(),
         drives: vec![cairn_hardware::health::Drive { health: "warning", wear_percent: Some(99), ..Default::default() }],
         protection: cairn_alerts::Protection {
+            unprotected: vec!["volume vm1".into()],
             replications: ["late", "diverged"]
                 .map(|state| cairn_bridge::replication::Replication {
                     volume: "vm 1".into(),

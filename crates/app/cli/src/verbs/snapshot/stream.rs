@@ -5,6 +5,7 @@ use crate::exit::usage;
 use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
+use cairn_admin::snapshot_readers::{Reader, Snapshot};
 use cairn_admin::{Local, inheritance, sectors, volumes};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::fs::File;
@@ -30,7 +31,8 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
     if path.is_none() && std::io::stdout().is_terminal() {
         return Err(usage("the stream is binary: redirect standard output, or give --file"));
     }
-    context.with_cluster(async |_, cluster| {
+    context.with_local(async |local| {
+        let cluster = &local.cluster;
         let snapshot = super::finished(cluster, snapshot).await?;
         if from.is_none()
             && let Some(size) = sectors::of(cluster, snapshot.volume).await?
@@ -54,8 +56,11 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
         };
         let bar = progress_bar();
         let mut out = Unblock::new(file);
+        let read = Vec::from_iter(base.iter().chain([&snapshot]).map(|snapshot| Snapshot::OfVolume(snapshot.layer)));
+        let reader = Reader::begin(local, &read).await;
         let mut sent =
             cluster.send(&snapshot, base.as_ref(), &mut out, show_on(&bar)).await.context("send the snapshot");
+        reader.end().await;
         bar.finish_and_clear();
         if let Some(path) = path {
             if sent.is_ok() {

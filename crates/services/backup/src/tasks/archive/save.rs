@@ -16,6 +16,7 @@ use cairn_env_real::clock;
 use cairn_objects::catalog::Bucket;
 use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -159,21 +160,24 @@ impl Saving<'_> {
         let uploader = Uploader::new(objects, state.time_ns, state.sent);
         let check = lineage.check_base(state.base_ns);
         let mut builder = Builder::new(&uploader, self.attempt, state);
-        builder.tolerance = Self::tolerance(&builder.state);
+        builder.tolerance = self.tolerance(&builder.state).await?;
         let built = futures::future::try_join(Box::pin(self.build(&mut builder, base.as_ref())), Box::pin(check)).await;
         match built {
             Err(Error::NoItemKey(why)) => return self.start_key_wait().await.and(Err(Error::NoItemKey(why))),
             built => built?,
         };
         let state = builder.state;
-        lineage.publish(&self.manifest(&state).await?).await?;
-        attempt.save(state.total, state.total, &State { is_published: true, ..state.clone() }).await?;
-        newest::record(attempt, state.time_ns).await
+        let manifest = self.manifest(&state).await?;
+        lineage.publish(&manifest).await?;
+        attempt.save(state.total, state.total, &State { is_published: true, ..state }).await?;
+        newest::record(attempt, &manifest).await
     }
 
-    fn tolerance(state: &State) -> Tolerance {
+    async fn tolerance(&self, state: &State) -> Result<Tolerance> {
         let has_waited = state.key_missed_ns.is_some_and(|since| clock::wall().abs_diff(since) >= KEY_WAIT_MAX);
-        if has_waited { Tolerance::DamageAndMissingKeys } else { Tolerance::Damage }
+        let clients = cairn_admin::cluster::stat(&self.attempt.local.client).await?.clients;
+        let is_only_agent = clients.iter().filter(|client| client.purpose == AGENT_PURPOSE).count() <= 1;
+        Ok(if has_waited || is_only_agent { Tolerance::DamageAndMissingKeys } else { Tolerance::Damage })
     }
 
     async fn start_key_wait(&self) -> Result<()> {
@@ -185,22 +189,30 @@ impl Saving<'_> {
     /// Says what the published backup lacks. The job of a partial one fails, and the backup stays.
     async fn report_gaps(&self) -> Result<()> {
         let Self { attempt, lineage, .. } = self;
-        let State { time_ns: time, left_out, vanished, .. } = attempt.checkpoint().unwrap_or_default();
-        if vanished > 0 {
-            attempt.remark(format!("it lacks {vanished} version(s) that were deleted or moved while it ran"));
-        }
-        if left_out == 0 {
+        let State { time_ns: time, left_out, vanished, relistings, .. } = attempt.checkpoint().unwrap_or_default();
+        let lacking = left_out + vanished;
+        if lacking == 0 && relistings == 0 {
             return Ok(());
         }
         let backup = lineage.repository.manifest(&lineage.series.backup(time)).await?;
         let objects = keys::objects_of(&attempt.local, &lineage.repository.storage, &backup, 0).await?;
-        // Most of a large file may have been sent before its bad block was met.
+        // Most of a large file may have been sent before its bad block was met, and a version before it was moved.
         if let Err(error) = prune::sweep_own(&lineage.repository, &objects, &backup).await {
             attempt.remark(format!("unused objects stay until a backup is deleted: {error}"));
         }
-        let names = left_out::names(&objects, &backup).await?;
-        attempt.left_out.set(left_out);
-        Err(Error::refused(format!("backup {} is partial, and holds all but {left_out} item(s): {names}", backup.id)))
+        if lacking == 0 {
+            return Ok(());
+        }
+        let mut gaps = Vec::new();
+        if vanished > 0 {
+            gaps.push(format!("{vanished} version(s) were deleted or moved before they could be read"));
+        }
+        if left_out > 0 {
+            gaps.push(left_out::names(&objects, &backup).await?.to_string());
+        }
+        attempt.left_out.set(lacking);
+        let gaps = gaps.join("; ");
+        Err(Error::refused(format!("backup {} is partial, and holds all but {lacking} item(s): {gaps}", backup.id)))
     }
 
     async fn build(&self, builder: &mut Builder<'_>, base: Option<&Manifest>) -> Result<()> {
@@ -220,8 +232,14 @@ impl Saving<'_> {
             Origin::Bucket { id, name } => {
                 let bucket = find_bucket(local, *id, name).await?;
                 let source = BucketSource { objects: access.objects(local).await?, bucket, has_key };
-                Box::pin(source.compare(builder)).await?;
-                Box::pin(sending::finish(builder, &source)).await
+                loop {
+                    Box::pin(source.compare(builder)).await?;
+                    Box::pin(sending::send_pending(builder, &source)).await?;
+                    if !builder.state.list_again() {
+                        return Box::pin(sending::complete(builder)).await;
+                    }
+                    builder.checkpoint().await?;
+                }
             }
         }
     }

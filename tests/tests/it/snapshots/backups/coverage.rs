@@ -1,0 +1,135 @@
+//! What is called protected can be restored.
+
+use super::*;
+use crate::s3::S3;
+use std::fs;
+
+fn item(cluster: &Cluster, name: &str) -> Value {
+    let all = json(cluster, "backup coverage --all");
+    all.as_array().expect("a list").iter().find(|item| item["name"] == name).cloned().unwrap_or_default()
+}
+
+fn run_policy(cluster: &Cluster) {
+    poll("the policy has had its first run", HANGS, || {
+        let status = &json(cluster, "backup policy show p")["status"];
+        (status["run_ns"].is_u64() && status["running"] == false).then_some(())
+    });
+    for line in ["job wait", "backup policy run p", "job wait"] {
+        done(cluster, line);
+    }
+}
+
+#[test]
+#[ignore = "soak"]
+fn coverage_follows_what_the_target_holds() {
+    let (mut cluster, dir) = with_directory();
+    let mut disk = Disk::create(&mut cluster, "a", 2 * MIB);
+    disk.write(0, MIB);
+    done(&cluster, "volume set a tag.keep=yes");
+    done(&cluster, "alert hold protection-missing 1s");
+    done(&cluster, "backup policy create p --tag keep --every 300d --keep last=1");
+    let api = Api::of(&cluster);
+    let expect = |state: &str| {
+        let found = item(&cluster, "a");
+        let is_covered = state == "covered";
+        assert!(found["state"] == state && found["last_backup_ns"].is_u64() == is_covered, "{found}");
+        let sample = format!("cairn_unprotected{{kind=\"volume\"}} {}", u8::from(!is_covered));
+        poll("the alert and the metric agree", HANGS, || {
+            let has_alert = api.list("/alerts").iter().any(|alert| alert["rule"] == "protection-missing");
+            (has_alert != is_covered && api.get_root("/metrics").text.contains(&sample)).then_some(())
+        });
+    };
+    let delete = || drop(done(&cluster, &format!("backup delete {} -y", text(&backups(&cluster, "a")[0]["id"]))));
+    let damage = || {
+        fs::remove_file(files(&dir).into_iter().max_by_key(|(_, size)| *size).expect("an object").0).expect("remove");
+        refused(&cluster, "backup verify a", 1, "is missing");
+    };
+    let other = cluster.beside("empty");
+    let point_elsewhere = || drop(done(&cluster, &format!("backup target set nas --url {}", other.display())));
+    for lose in [&delete as &dyn Fn(), &damage, &point_elsewhere] {
+        run_policy(&cluster);
+        expect("covered");
+        lose();
+        expect("missing");
+    }
+    run_policy(&cluster);
+    assert!(item(&cluster, "a")["last_snapshot_ns"].is_u64());
+    fs::remove_dir_all(other.join("backups")).expect("empty the target");
+    assert_eq!(item(&cluster, "a")["state"], "missing");
+    fs::remove_dir_all(&other).expect("lose the target");
+    assert!(text(&item(&cluster, "a")["error"]).contains("mounted"));
+}
+
+#[test]
+#[ignore = "soak"]
+fn all_is_everything_also_beside_directories_with_snapshots_and_a_drill_changes_no_target() {
+    crate::needs_fuse!();
+    let safe = cairn_tests::cluster::scratch();
+    let mut old = Cluster::start_sized(4 * HANGS, "512M");
+    S3::first(&mut old).put("/docs", "").ok();
+    done(&old, &format!("key create main --file {}", secret_file(&old)));
+    done(&old, &format!("backup target create nas {} --encrypt main --metadata", safe.path().display()));
+    done(&old, "volume rename demo disk");
+    for path in ["srv/home", "srv/www"] {
+        fs::create_dir_all(old.mount().join(path)).expect("mkdir");
+    }
+    fs::write(old.mount().join("srv/www/index"), "hello").expect("write");
+    done(&old, "backup policy create p --all --every 300d --keep last=1");
+    run_policy(&old);
+    for name in ["disk", "/", "docs"] {
+        assert_eq!(item(&old, name)["state"], "covered", "{name}");
+    }
+
+    done(&old, "backup policy set p --directory /srv/home");
+    run_policy(&old);
+    done(&old, "directory snapshot create /srv/home monday");
+    assert!(item(&old, "/srv/home")["last_snapshot_ns"].is_u64());
+    done(&old, "backup coverage --check");
+    fs::write(old.mount().join("srv/loose"), "").expect("write");
+    refused(&old, "backup policy run p", 1, "the files directly in /srv cannot be saved");
+    assert_eq!(item(&old, "/srv")["unprotected"], true);
+    done(&old, "job wait");
+    done(&old, "backup configuration save");
+    drop(old);
+
+    let mut new = Cluster::start_sized(4 * HANGS, "512M");
+    S3::at("", &json(&new, "s3 user create spare")).start(&mut new, "s3", &["--shards", "2"]);
+    let before = files(safe.path());
+    let recover = format!("backup recover-site {} --key-file {}", safe.path().display(), secret_file(&new));
+    refused(&new, &recover, 1, "1 item(s) are not back");
+    poll("the file is back", HANGS, || fs::read(new.mount().join("srv/www/index")).ok().filter(|it| it == b"hello"));
+    done(&new, "s3 bucket show docs");
+    poll("an alert tells of the pause", HANGS, || {
+        done(&new, "alert list -o json").contains("--take-over").then_some(())
+    });
+    assert_eq!((json(&new, "backup policy list"), files(safe.path())), (json!([]), before));
+
+    done(&new, &format!("{recover} --skip data --take-over"));
+    assert_eq!(json(&new, "backup policy show p")["policy"]["all"], true);
+    assert_eq!(json(&new, "backup target list")[0]["metadata"], true);
+    run_policy(&new);
+    poll("everything is covered", HANGS, || (json(&new, "backup coverage") == json!([])).then_some(()));
+}
+
+#[test]
+#[ignore = "soak"]
+fn objects_that_move_during_a_backup_are_saved_under_their_new_keys() {
+    // The job reads about 16 objects ahead of what it has sent, so it reaches the last long after its first checkpoint.
+    const COUNT: usize = 64;
+    let (mut cluster, _) = with_directory();
+    let s3 = S3::first(&mut cluster);
+    s3.put("/flow", "").ok();
+    let content = directories::noise(600 * KIB);
+    for number in 0..COUNT {
+        s3.put(&format!("/flow/in/{number:02}"), &content).ok();
+    }
+    let job = queue(&cluster, "backup create --bucket flow --bandwidth-limit 1M");
+    wait_for_job(&cluster, job, "it has listed the bucket", |job| job["total_bytes"].as_u64() > Some(0));
+    s3.put("/flow/done/last", "moved").ok();
+    done(&cluster, &format!("s3 object delete flow in/{:02} --yes", COUNT - 1));
+    done(&cluster, &format!("job wait {job}"));
+    let backup = backups(&cluster, "").remove(0);
+    assert_eq!((&backup["partial"], &backup["entries"]), (&json!(false), &json!(COUNT)));
+    assert!(done(&cluster, "backup ls bucket/flow done/").contains("done/last"));
+    done(&cluster, "backup verify bucket/flow");
+}
