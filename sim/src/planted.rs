@@ -13,8 +13,8 @@ use crate::scenario::{
     LogFault, Replaced, SEEDS_AMID_REBUILD, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_TAMPERED_OF, SilentFault,
 };
 use crate::sites::{
-    Kind, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_LIMITED_FROM, SEEDS_MIGRATION_FROM,
-    SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM,
+    Kind, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_DISKS_FROM, SEEDS_LIMITED_FROM,
+    SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM,
 };
 use crate::world::{MS, SECOND};
 use cairn_stdx::planted;
@@ -366,6 +366,7 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_CLAIMS_FROM, 1), exactly(bug("restart_follows_the_name", Invariant::Continuity, 300))),
     among((SEEDS_CLAIMS_FROM, 1), exactly(bug("hang_up_ends_a_stale_guest", Invariant::Continuity, 300))),
     among((SEEDS_CLAIMS_FROM, 1), exactly(bug("guest_is_served_unclaimed", Invariant::Continuity, 1_000))),
+    among((SEEDS_DISKS_FROM, 1), exactly(bug("ended_replica_stays_in_its_group", Invariant::I14, 100))),
 ];
 
 /// What came of proving planted bugs.

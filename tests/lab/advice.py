@@ -24,8 +24,9 @@ CHOICES = {
     "cairn {kind} list": ["cairn iscsi list", "cairn nvme list"],
     "cairn config set {MAX_OFFLINE_CS}=NUMBER": ["cairn config set mds.wd.max_offline_cs={}"],
     "cairn config set {MAX_OFFLINE_CS_HOSTS}=NUMBER": ["cairn config set mds.wd.max_offline_cs_hosts={}"],
-    "cairn replication {verb} {}": ["cairn replication failback --alone {}", "cairn replication switchover {}"],
-    "cairn replication switchover {machine}": [f"cairn replication switchover {it}" for it in ("{}", "--vm {}")],
+    "cairn replication {verb} {machine}": [
+        f"cairn replication {verb} {it}" for verb in ("switchover", "failback") for it in ("{}", "--vm {}")
+    ],
     "cairn service create {kind} --hosts all": [f"cairn service create {it} --hosts all" for it in GATEWAYS],
     "cairn volume set {word} {key}-limit=0": [f"cairn volume set {{}} {it}-limit=0" for it in ("iops", "bandwidth")],
     "systemctl status --all 'cairn-{}@*'": [f"systemctl status --all 'cairn-{it}@*'" for it in GATEWAYS],

@@ -228,8 +228,8 @@ def peers(site: Site) -> None:
     follow(host, printed(host, "failback --alone", "machine-split"))
     for it in (host, peer):
         ends(it, "machine-split")
-    follow(host, "cairn replication switchover --vm web")
-    follow(peer, printed(peer, "switchover", "machine-split"))
+    follow(host, "cairn replication switchover --vm web --yes")
+    follow(peer, printed(peer, "failback --alone", "machine-split"))
     ends(host, "machine-split")
 
     host.run("cairn volume create solo 1M && cairn replication create solo --to stor3 && cairn replication sync solo")

@@ -36,6 +36,7 @@ pub fn options() -> Options {
         redundancy: None,
         block_volumes: [VolumeId(5)].into(),
         all_block_volumes: false,
+        sizes: Default::default(),
         records: Vec::new(),
         removed: Default::default(),
         wall_ns: Timestamp::from_nanos(9),

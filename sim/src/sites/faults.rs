@@ -103,6 +103,16 @@ impl Sites {
         self.processes_of(Some(site)).into_iter().for_each(|index| self.kill_for(index, length));
     }
 
+    /// Cancels the restarts of a site's servers and processes.
+    pub(super) fn keep_site_down(&mut self, site: usize) {
+        let processes = self.processes_of(Some(site));
+        self.repairs.retain(|(_, repair)| match repair {
+            Repair::Restart(index) => !processes.contains(index),
+            Repair::StartServers(other) => *other != site,
+            Repair::Thaw(_) | Repair::Reconnect(..) => true,
+        });
+    }
+
     fn note_trouble(&self, index: usize, length: u64) {
         self.shared.workspace.note_trouble(index, self.shared.time.get(), length);
     }

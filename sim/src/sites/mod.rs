@@ -2,6 +2,7 @@
 //! are the shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
 
 mod claims;
+mod disks;
 mod faults;
 mod ledger;
 mod limited;
@@ -64,6 +65,8 @@ pub const SEEDS_MIGRATION_FROM: u64 = SEEDS_MIRROR_SIZES_FROM + (1 << 49);
 pub const SEEDS_LIMITED_FROM: u64 = SEEDS_MIGRATION_FROM + (1 << 48);
 /// From here on, guests reconnect to servers that keep claims. Every eighth seed has no faults.
 pub const SEEDS_CLAIMS_FROM: u64 = SEEDS_LIMITED_FROM + (1 << 47);
+/// From here on, a replicated machine gains and loses disks during outages, and then fails over by force.
+pub const SEEDS_DISKS_FROM: u64 = SEEDS_CLAIMS_FROM + (1 << 46) + (1 << 45);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -524,6 +527,9 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_DISKS_FROM {
+        return Sites::play(seed, Kind::Replication, options, |sites| sites.run_disks(!options.faultless)).0;
+    }
     if seed >= SEEDS_CLAIMS_FROM {
         let has_faults = !options.faultless && !seed.is_multiple_of(8);
         return Sites::play(seed, Kind::Reopen, options, |sites| sites.run_claims(has_faults)).0;

@@ -25,7 +25,7 @@ use std::rc::Rc;
 /// An operator interrupts a command after this long.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(40);
 
-fn name_of(site: usize) -> String {
+pub(super) fn name_of(site: usize) -> String {
     format!("site{site}")
 }
 
@@ -140,7 +140,9 @@ async fn command(kind: Kind, site: &Site, other: usize) -> Result<()> {
     let to = name_of(other);
     match kind {
         Kind::Replication => {
-            replication::failover(site, Failover { volumes: vec![volume], ..Failover::default() }).await.map(drop)
+            // Only the cluster in which the volume belongs may fetch it.
+            let to = Some(if other == 1 && below(2) == 0 { name_of(0) } else { to });
+            replication::failover(site, Failover { volumes: vec![volume], to, ..Failover::default() }).await.map(drop)
         }
         Kind::Move => {
             let started = moves::start(site, moves::NewMove { volume, to, bandwidth_limit: 0 }).await;

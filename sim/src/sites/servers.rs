@@ -119,6 +119,7 @@ impl Servers {
             redundancy: None,
             block_volumes: Default::default(),
             all_block_volumes: false,
+            sizes: Default::default(),
             removed: Default::default(),
             records,
             wall_ns: world.local_now(self.nodes[0]).wall(),

@@ -186,7 +186,10 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
     let stamped =
         std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(loaded.cluster.mount().join("stamped")).expect("stat"));
     let words = loaded.strike(&[]);
-    loaded.recover(&words, &["--block-volumes", &id.to_string(), "--replicas", "3"]);
+    let words = [words, ["--block-volumes", &id.to_string(), "--replicas", "3"].map(str::to_owned).into()].concat();
+    let unsized_run = loaded.cluster.cairn(&Vec::from_iter(words.iter().map(String::as_str)));
+    unsized_run.must_fail("a volume of unknown size", 1, "--size VOLUME=SIZE");
+    loaded.recover(&words, &["--size", &format!("{id}={}", info[0]["size"])]);
     loaded.start(&["volume", "rename", &format!("recovered-{id}"), "demo"]);
     let mount = loaded.cluster.mount();
     let mut file = Padded(open(&mount.join(format!("recovered/volume-{stamped}"))));

@@ -64,5 +64,9 @@ fn a_hardened_cluster_raises_nothing_and_its_backup_needs_the_password() {
     typed(&rescuer, &recover, NEW_PASSWORD).must_succeed("recover");
     serve(&mut rescuer, "new");
     assert!(done(&rescuer, "s3 user list").contains("alice"));
+    assert!(!done(&rescuer, "nfs export list").contains("192.0.2.0/24"));
+    let stopped = done(&rescuer, "metadata stopped");
+    assert!(stopped.contains("s3-key:") && stopped.contains("192.0.2.0/24"), "{stopped}");
+    done(&rescuer, "metadata resume nfs");
     assert!(done(&rescuer, "nfs export list").contains("192.0.2.0/24"));
 }

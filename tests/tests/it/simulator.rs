@@ -220,6 +220,13 @@ fn a_guest_that_migrates_or_reconnects_never_gets_old_data_or_another_disk() {
 }
 
 #[test]
+fn a_machine_that_changes_its_disks_during_outages_fails_over_to_its_newest_common_point() {
+    let first = (sites::SEEDS_DISKS_FROM + cairn_testkit::seed(0) % (1 << 44)).to_string();
+    let count = size(4, 300);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
 fn limited_hosts_forward_only_within_their_rights() {
     let first = (sites::SEEDS_LIMITED_FROM + cairn_testkit::seed(0) % (1 << 39)).to_string();
     let count = size(4, 400);

@@ -391,9 +391,10 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
 
 /// Chooses the block size of a new namespace, and records it with the volume.
 async fn settle_block_size(handle: &Handle, info: VolumeInfo, wanted: Option<u32>) -> Result<u32, Error> {
-    let settle = async move |Local { cluster, .. }: Local| {
-        let size = sectors::choose(&cluster, &info, wanted.map(|size| size.to_string()).as_deref()).await?;
-        sectors::record(&cluster, &info, size).await.map(|()| sectors::logical_size(size))
+    let settle = async move |local: Local| {
+        let size =
+            cairn_peer::mirror::sectors::choose(&local, &info, wanted.map(|size| size.to_string()).as_deref()).await?;
+        cairn_peer::mirror::sectors::record(&local, &info, size).await.map(|()| sectors::logical_size(size))
     };
     handle.run(settle).await.map_err(operation::Error::into_service)
 }

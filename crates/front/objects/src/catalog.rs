@@ -347,9 +347,19 @@ impl View {
     /// The user who has this access key.
     pub async fn user_of_key(&self, access_key: &str) -> Result<Option<Arc<User>>, Error> {
         match self.get::<KeyOwner>(KEYS, access_key).await? {
-            Some(owner) => self.user(&owner.user).await,
-            None => Ok(None),
+            Some(owner) if !self.is_stopped(access_key).await? => self.user(&owner.user).await,
+            _ => Ok(None),
         }
+    }
+
+    /// True for a key that a recovery of the metadata has stopped.
+    async fn is_stopped(&self, access_key: &str) -> Result<bool, Error> {
+        let key = format!("{}{KEYS}{access_key}", cairn_service::secrets::STOPPED);
+        if let Some(is_stopped) = self.cached::<bool>(&key) {
+            return Ok(*is_stopped);
+        }
+        let is_stopped = self.store.get::<cairn_records::locks::Mark>(&key).await?.is_some();
+        Ok(*self.remember(key, is_stopped))
     }
 }
 

@@ -61,7 +61,7 @@ pub use nodes::servers::REPORT_MAX;
 pub use projects::{HostView, clear_grants, hide_pass_key, limited_hosts, refusal_for_limited_hosts, renew_pass_key};
 pub use redundancy::placement;
 pub use redundancy::reach::FailingPaths;
-pub use services::{edit_service_value, put_service_value, service_key, service_values};
+pub use services::{delete_service_value, edit_service_value, put_service_value, service_key, service_values};
 pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
 pub use storage::{record, schema, tiers, versioned};

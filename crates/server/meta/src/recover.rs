@@ -20,6 +20,7 @@ mod packs;
 mod plausible;
 mod replaced;
 mod report;
+mod sizes;
 mod snapshots;
 mod stripes;
 
@@ -180,6 +181,7 @@ fn make(
     recovery.chunks(listings, &servers);
     recovery.rebuild_layers(listings);
     recovery.follow_records();
+    recovery.settle_sizes()?;
     recovery.finish();
     let Recovery { meta, mut report, .. } = recovery;
     report.problems.cold_sort();
@@ -789,10 +791,6 @@ impl Recovery<'_> {
         for volume in &mut self.report.nameless {
             self.grown.remove(&volume.volume);
             let inode = self.inodes.get_mut(&InodeId(volume.volume.0)).expect("made above");
-            if volume.block_volume && !self.heads.contains_key(&volume.volume) {
-                // The true size of the block volume is unknown, so it ends with its last chunk.
-                inode.size = inode.size.next_multiple_of(inode.policy.chunk_size()).max(inode.policy.chunk_size());
-            }
             if !volume.block_volume && self.heads.contains_key(&volume.volume) {
                 inode.allocated = inode.size;
             }

@@ -49,6 +49,11 @@ pub fn put_service_value(state: &mut dyn Kv, key: &str, value: Vec<u8>, revision
     state.put(&row_key(key), row.expect("every record can be encoded"));
 }
 
+/// Deletes a key of the services' table from such a state.
+pub fn delete_service_value(state: &mut dyn Kv, key: &str) {
+    state.delete(&row_key(key));
+}
+
 /// Changes the value of a key of the services' table in a page of a backup, if the page has it.
 pub fn edit_service_value(page: &mut crate::Pairs, key: &str, edit: impl FnOnce(&mut Vec<u8>)) {
     let Some((_, row)) = page.iter_mut().find(|(name, _)| service_key(name) == Some(key)) else { return };

@@ -290,6 +290,7 @@ impl Site {
             crate::exports::PREFIX,
             crate::replication::RULES,
             crate::replication::OUTGOING,
+            crate::replication::ENDED,
             cairn_records::volumes::HOLDS,
         ] {
             let records = self.store.list::<Mark>(prefix).await?;

@@ -70,7 +70,7 @@ impl Marks {
     /// A handover of the backup may have ended long ago, and must not unlock the peer now.
     fn lock(&mut self, old: Tracked) {
         self.put(lock_key(old.id()), &Mark {});
-        self.put(tracked::key(old.id()), &Tracked { is_recovered: true, handover: None, ..old });
+        self.put(tracked::key(old.id()), &Tracked { is_recovered: true, handover: None, successor: None, ..old });
     }
 }
 

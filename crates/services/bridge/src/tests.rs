@@ -26,6 +26,7 @@ fn the_documented_records_are_read_and_written_unchanged() {
     check::<(Baseline, Baseline)>("arrived");
     check::<Baseline>("baseline");
     check::<replication::Outgoing>("bridge/out/ID/PEER");
+    check::<replication::Ended>("bridge/ended/PEER/GLOBAL");
     check::<replication::Rule>("bridge/rule/PEER/TAG");
     check::<cairn_peer::recovery::Succession>("succession");
     check::<replication::LastTest>("bridge/test/ID");

@@ -41,6 +41,7 @@ pub mod projects;
 pub mod protection;
 pub mod qos;
 pub mod quotas;
+pub mod recovered;
 pub mod risks;
 pub mod rollback;
 pub mod secrets;

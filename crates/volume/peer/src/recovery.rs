@@ -18,11 +18,12 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub fn of(alone: bool, whole: bool) -> Self {
+    /// Of an order that a bridge has got. Release 0.5.0 leaves `whole` out when it is false.
+    pub fn of(alone: bool, whole: Option<bool>) -> Self {
         match (alone, whole) {
             (true, _) => Self::Named,
-            (_, false) => Self::Partial,
-            _ => Self::Whole,
+            (_, Some(true)) => Self::Whole,
+            _ => Self::Partial,
         }
     }
 }
@@ -46,15 +47,17 @@ pub struct Failover {
     pub volumes: Vec<String>,
     /// Leaves the other volumes of the virtual machine out.
     pub alone: bool,
-    /// On the primary side, the peer that takes over. It is needed only if there are several.
+    /// The cluster that takes over: a peer, or this one. Volumes that are writable there already stay as they are.
+    /// Without it, volumes that have failed over already are refused.
     pub to: Option<String>,
     /// Promotes replicas without their primary. What was written there after the recovery point is missing.
     pub force: bool,
     /// With `force`, the recovery point. The default is the newest that the whole group has.
     pub point: Option<String>,
-    /// Refuses to leave a volume of the virtual machine behind. Without it the result has a warning.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub whole: bool,
+    /// Refuses to leave a volume of the virtual machine behind. The default is true. With false, the result warns.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub whole: Option<bool>,
 }
 
 /// A failback.
@@ -67,9 +70,10 @@ pub struct Failback {
     pub alone: bool,
     /// Only makes the original volumes replicas, so that they catch up while the other side stays in use.
     pub prepare: bool,
-    /// Refuses to leave a volume of the virtual machine behind. Without it the result has a warning.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub whole: bool,
+    /// Refuses to leave a volume of the virtual machine behind. The default is true. With false, the result warns.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub whole: Option<bool>,
 }
 
 /// What a failover or failback did with one volume.

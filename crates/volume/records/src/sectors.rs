@@ -25,7 +25,8 @@ pub fn logical_size(size: &str) -> u32 {
     if size == "4096" { 4096 } else { 512 }
 }
 
-fn parse_size(text: &str) -> Option<&'static str> {
+/// The entry of [`SIZES`] that has this text.
+pub fn parse_size(text: &str) -> Option<&'static str> {
     SIZES.into_iter().find(|size| *size == text)
 }
 

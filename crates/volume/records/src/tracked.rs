@@ -17,6 +17,17 @@ pub const RECOVERED: &str = "the metadata was recovered from a backup, so the vo
                              asked the peers for its role; if they cannot tell, run \
                              `cairn replication failover --force` where the data is newest";
 
+/// The message that explains why a primary with a [`Successor`] is locked.
+pub const SUPERSEDED: &str = "another cluster has taken the volume over by force, so it is locked here; run \
+                              `cairn replication failback`";
+
+/// A peer that has taken a volume over while it was the primary here too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successor {
+    pub peer: String,
+    pub generation: u64,
+}
+
 /// `peer` is the fingerprint of the cluster that has the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -78,6 +89,9 @@ pub struct Tracked {
     /// The record comes from a backup of the metadata, so the volume may have had other roles since. It is locked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recovered: bool,
+    /// On a primary, which is then locked. Clients that have it open keep it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<Successor>,
     /// The revision that was read; zero for a volume without a record.
     #[serde(skip)]
     pub revision: u64,
@@ -126,6 +140,7 @@ impl Tracked {
             generation: None,
             succession: None,
             is_recovered: false,
+            successor: None,
             revision: 0,
         }
     }
@@ -170,7 +185,7 @@ impl Tracked {
         assert!(self.handover.is_none() || self.source().is_some(), "a volume is handed over while it is the primary");
         let is_open = match self.role {
             Role::Replica { .. } => planted!("replica_is_not_locked"),
-            _ => self.role == Role::Primary && !self.is_recovered,
+            _ => self.role == Role::Primary && !self.is_recovered && self.successor.is_none(),
         };
         locks::set(batch, self.id(), !is_open)
     }

@@ -15,7 +15,7 @@ use cairn_wire::mds::services::{Entry, Transaction, Write};
 use serde::{Deserialize, Serialize};
 
 /// The prefixes of the records that hold secrets.
-pub const PREFIXES: [&str; 9] = [
+pub const PREFIXES: [&str; 11] = [
     "alerts/channels/",
     "backup/credentials/",
     "bridge/identity",
@@ -25,7 +25,11 @@ pub const PREFIXES: [&str; 9] = [
     "s3/secrets/",
     "s3/users/",
     "sso/",
+    "stopped/nfs/exports/",
+    "stopped/sso/",
 ];
+/// Precedes the key of a record that a recovery of the metadata has set aside. It stays wrapped under its own key.
+pub const STOPPED: &str = "stopped/";
 /// The key of the [`Wrapping`].
 pub const WRAPPING: &str = "encryption/secrets";
 /// While this key exists, an operator wants the secrets in plain.
@@ -56,6 +60,10 @@ struct Wrapped {
 
 fn is_secret(key: &str) -> bool {
     PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn wrapped_under(key: &str) -> &[u8] {
+    key.strip_prefix(STOPPED).unwrap_or(key).as_bytes()
 }
 
 fn damaged(key: &str) -> Error {
@@ -97,7 +105,7 @@ pub(crate) async fn wrap(store: &Store, handle: &Handle, mut transaction: Transa
             && (nfs_exports || !key.starts_with(NFS_EXPORTS))
         {
             let master = handle.master_key(KeyId::parse(&id).ok_or_else(|| damaged(WRAPPING))?).await?;
-            let wrapped = hex::encode(&master.seal(key.as_bytes(), value, cairn_env_real::random_bytes()));
+            let wrapped = hex::encode(&master.seal(wrapped_under(key), value, cairn_env_real::random_bytes()));
             *value = serde_json::to_vec(&Wrapped { version: VERSION, key: id.clone(), wrapped }).expect("it is JSON");
         }
     }
@@ -141,7 +149,7 @@ pub(crate) async fn unwrap(handle: &Handle, entries: &mut [Entry]) -> Result<(),
     for Entry { key, value, .. } in entries.iter_mut().filter(|entry| is_secret(&entry.key)) {
         let Ok(stored) = serde_json::from_slice::<Wrapped>(value) else { continue };
         let (id, sealed) = stored.parts().ok_or_else(|| damaged(key))?;
-        *value = handle.master_key(id).await?.unseal(key.as_bytes(), &sealed).ok_or_else(|| damaged(key))?;
+        *value = handle.master_key(id).await?.unseal(wrapped_under(key), &sealed).ok_or_else(|| damaged(key))?;
     }
     Ok(())
 }

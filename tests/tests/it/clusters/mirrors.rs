@@ -136,7 +136,10 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     a.wait_for_mirror("secondary", "in-sync", true);
     b.wait_for_mirror("primary", "in-sync", true);
     a.done("set-config gen.capacity_quota=0");
-    a.done("replication switchover vm");
+    a.refused("replication switchover vm", "has failed over to cluster quickstart2 already");
+    for _ in 0..2 {
+        a.done("replication switchover vm --to quickstart");
+    }
     assert!(there.nbd.read_at(&mut [0; 4096], 0).is_err());
     drop(there);
     a.assert_content("vm", &content);
@@ -370,6 +373,6 @@ fn each_link_is_cut_in_turn_under_a_writer_that_verifies() {
     drop((disk, there));
     a.wait_for_mirror("secondary", "in-sync", true);
     b.wait_for_mirror("primary", "in-sync", true);
-    b.done("replication switchover vm");
+    b.done("replication failback vm");
     model.check_all(&mut a.attach("vm").nbd, false);
 }

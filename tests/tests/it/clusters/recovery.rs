@@ -1,6 +1,7 @@
 //! Replication, tests of recovery, failover and failback.
 
 use super::{MIB, Sites};
+use cairn_tests::process::{HANGS, poll};
 use serde_json::json;
 
 const A: &str = "quickstart";
@@ -63,6 +64,9 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     a.refused("replication sync root", "writable in cluster quickstart2 too");
     assert_eq!(a.replication("root", B)["state"], "diverged");
     drop(disk);
+    a.refused("volume export root -", "has taken the volume over by force");
+    a.refused("snapshot create data mine", "is locked");
+    a.refused(&format!("replication failover root --to {A}"), "has taken the volume over by force");
     a.refused("replication failback root", "is in use in cluster quickstart2");
     drop(recovered);
     let report = a.json("replication failback root");
@@ -74,6 +78,10 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
 
     a.attach("root").write(&mut root, 0..4096);
     b.api().post("/replications/failover", json!({"volumes": ["root"]})).expect(200);
+    for site in [&a, &b] {
+        site.refused("replication failover root", "has failed over to cluster quickstart2 already");
+        assert_eq!(site.column(&format!("replication failover root --to {B}"), "primary"), [B, B]);
+    }
     a.assert_locked("data");
     b.assert_content("root", &root);
     b.attach("root").write(&mut root, 8192..16384);
@@ -110,6 +118,28 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     a.done("replication delete --tag vm=web");
     assert_eq!(b.replication("root", A)["state"], "stopped");
     b.done("volume delete root --snapshots --yes");
+}
+
+#[test]
+#[ignore = "soak"]
+fn an_old_primary_stays_locked_until_it_is_forced_or_its_replication_ends() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let mut content = a.volume("db", MIB);
+    a.done(&format!("replication create db --to {B} --every 1h"));
+    a.done("replication sync db");
+    let wait_for_lock = |site: &super::Site<'_>| {
+        poll("it is locked", HANGS, || site.run("volume export db -").stderr.contains("over by force").then_some(()));
+    };
+    b.done("replication failover db --force");
+    wait_for_lock(&a);
+    a.done("replication failover db --force");
+    wait_for_lock(&b);
+    a.attach("db").write(&mut content.clone(), 0..4096);
+    b.done("replication delete db");
+    b.attach("db").write(&mut content, 4096..8192);
+    b.assert_content("db", &content);
 }
 
 #[test]

@@ -108,7 +108,17 @@ fn no_policy_deletes_anything_until_the_hold_is_released() {
         assert!(!old.is_empty() && new.len() > old.len(), "{what}: {old:?}, then {new:?}");
         assert!(old.iter().all(|name| new.contains(name)), "{what}: {old:?}, then {new:?}");
     }
-    here.done("set-config mds.recovery.hold=0");
+    for what in [
+        "snapshots of policy volumes",
+        "snapshots of policy files",
+        "backups of policy saved",
+        "points of sent",
+        "points of received",
+    ] {
+        here.refused("set-config mds.recovery.hold=0", what);
+    }
+    here.api().patch("/config", serde_json::json!({"values": {"mds.recovery.hold": 0}})).expect(409);
+    here.done("set-config mds.recovery.hold=0 --yes");
     run_all(&here, &peer);
     for (index, (what, old)) in first.iter().enumerate() {
         poll(what, HANGS, || list_all(&here, &peer)[index].1.iter().all(|name| !old.contains(name)).then_some(()));

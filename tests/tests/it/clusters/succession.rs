@@ -132,7 +132,7 @@ fn a_split_machine_raises_an_alert_and_the_command_that_explain_names_joins_it()
     for (site, part, command) in [
         (&a, "failover data --alone", "failback --alone data"),
         (&b, "failover data --alone", "failback --alone data"),
-        (&b, "switchover log", "switchover log"),
+        (&b, "switchover log --alone", "failback --alone log"),
     ] {
         a.done(&format!("replication {part}"));
         let command = [format!("replication {command}")];
@@ -157,9 +157,10 @@ fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     a.done(&format!("replication create --tag dr=yes --to {B} --every 1h --keep 7"));
     a.done("replication sync root");
     for (site, force) in [(&a, false), (&b, false), (&b, true)] {
-        assert_split(site, "failover", json!({"volumes": ["root"], "whole": true, "force": force}), "swap");
+        assert_split(site, "failover", json!({"volumes": ["root"], "force": force}), "swap");
     }
-    let forced = b.run("replication failover root --force");
+    a.refused("replication failover root", "stay behind: swap");
+    let forced = b.run("replication failover root --force --yes");
     assert!(forced.code == 0 && forced.stderr.contains("stays behind: swap"), "{}", forced.text());
     let rule = b.json("replication rules")[0].clone();
     assert!(rule["peer"] == A && rule["reversed"] == true && rule["schedule"]["keep"] == 7, "{rule}");
@@ -167,7 +168,7 @@ fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     let content = b.volume("added", MIB);
     b.done("volume set added tag.vm=web");
     for site in [&a, &b] {
-        assert_split(site, "failback", json!({"volumes": ["root"], "whole": true}), "added");
+        assert_split(site, "failback", json!({"volumes": ["root"]}), "added");
     }
     assert_eq!(a.replication("root", B)["role"], "primary", "a refusal changes nothing");
     b.done("volume set added tag.dr=yes");
@@ -234,11 +235,20 @@ fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
     let b = sites.site(2);
     a.done("volume create root 1M --tag vm=web");
     a.done(&format!("replication create --tag vm --to {B} --every 1h"));
-    a.done("replication failover root");
+    a.done("replication sync root");
+    a.refused("replication failover root", &format!("`cairn replication create --tag vm --to {A}`"));
+
+    // A forced failover takes the machine, but sends nothing that this side had, and no other machine.
     b.done("volume create private 1M --tag vm=web");
-    assert_split(&a, "failback", json!({"volumes": ["root"], "whole": true}), "1 other volume");
-    assert_eq!(b.column("replication list", "volume"), ["root"]);
+    assert!(b.run("replication failover root --force").stderr.contains("new machines with the tag vm"));
+    b.done("volume create other 1M --tag vm=db");
+    b.done("volume create added 1M --tag vm=web");
+    a.done("replication failback root --prepare");
+    b.done("replication sync root");
+    assert_eq!(b.column("replication list", "volume"), ["added", "root"]);
+    assert_split(&a, "failback", json!({"volumes": ["root"]}), "2 other volumes");
     b.done(&format!("replication create --tag vm --to {A}"));
-    assert_eq!(b.column("replication failback root", "volume"), ["root", "private"]);
+    assert_eq!(b.column("replication failback root", "volume"), ["root", "private", "added"]);
+    a.done("replication failover root");
     check_mesh(&sites);
 }

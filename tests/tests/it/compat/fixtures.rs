@@ -296,7 +296,7 @@ fn is_restored(release: Release, name: &str) {
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
     fixture.start();
-    fixture.node.done(&["set-config", "mds.recovery.hold=0"]);
+    fixture.node.done(&["set-config", "mds.recovery.hold=0", "--yes"]);
     fixture.check_and_upgrade();
 }
 

@@ -92,13 +92,17 @@ impl Peers {
         for (from, to) in [(OLD, NEW), (NEW, OLD)] {
             self.replicate(from, to, "replicated");
             self.write(from, "replicated");
-            self.done(from, "replication failover replicated");
+            self.done(from, &format!("replication failover replicated --to {to}"));
             self.assert_has_last_write(to, "replicated");
 
             self.wait_for_mirror();
             self.write(from, "mirrored");
             self.wait_for_mirror();
-            self.done(from, "replication switchover mirrored");
+            let is_upgraded = from == NEW && self.new_program != self.old_program;
+            self.done(
+                from,
+                if is_upgraded { "replication failback mirrored" } else { "replication switchover mirrored" },
+            );
             self.assert_has_last_write(to, "mirrored");
         }
     }

@@ -130,7 +130,8 @@ fn the_trash_expires_through_interruptions_and_spares_what_is_protected() {
     refused(&cluster, "volume restore half", 1, "is being purged");
     refused(&cluster, &format!("snapshot protect {half}@s"), 1, "is being purged");
 
-    done(&cluster, "set-config mds.recovery.hold=0");
+    refused(&cluster, "set-config mds.recovery.hold=0", 1, "volume plain in the trash");
+    done(&cluster, "set-config mds.recovery.hold=0 --yes");
     poll("the others are purged", HANGS, || (trashed(&cluster) == ["kept"]).then_some(()));
     refused(&cluster, "volume purge kept -y", 1, &format!("`cairn snapshot unprotect .cairn-trash-{kept}@s`"));
     done(&cluster, &format!("snapshot unprotect .cairn-trash-{kept}@s"));

@@ -1,5 +1,6 @@
 //! `cairn metadata`, and its `backup`: the state of a running cluster at one moment, in a file.
 
+use super::recover::resume::{self, Selection};
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
@@ -10,6 +11,8 @@ use clap::{Args, Subcommand};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+const NO_USERS: &str = "a recovery stops all users of the API, so only a host can decide which of them return";
+
 /// Commands for the metadata as a whole.
 #[derive(Subcommand, Debug)]
 pub enum MetadataCommand {
@@ -19,6 +22,15 @@ pub enum MetadataCommand {
     /// Recovers the metadata from the chunk servers after all metadata servers were lost.
     #[command(add = Facts::changes_without_route("it runs while there is no cluster, and so no API"))]
     Recover(Box<super::recover::RecoverArgs>),
+    /// Lists the users, tokens, keys and exports that a recovery has stopped.
+    #[command(add = Facts::READS)]
+    Stopped,
+    /// Puts stopped permissions in force again.
+    #[command(add = Facts::changes_without_route(NO_USERS))]
+    Resume(Selection),
+    /// Gives stopped permissions up.
+    #[command(add = Facts::changes_without_route(NO_USERS))]
+    Discard(Selection),
 }
 
 /// Options of `metadata backup`.
@@ -32,6 +44,9 @@ pub fn run(context: &Context, command: &MetadataCommand) -> Result<Report> {
     match command {
         MetadataCommand::Backup(args) => back_up(context, args),
         MetadataCommand::Recover(args) => super::recover::run(context, args),
+        MetadataCommand::Stopped => resume::list(context),
+        MetadataCommand::Resume(selection) => resume::resume(context, selection),
+        MetadataCommand::Discard(selection) => resume::discard(context, selection),
     }
 }
 

@@ -31,6 +31,9 @@ pub enum ConfigCommand {
         /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
         #[arg(required = true)]
         pairs: Vec<String>,
+        /// Does not ask before the release of `mds.recovery.hold` deletes what has expired.
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -44,11 +47,11 @@ pub fn run(context: &Context, command: &ConfigCommand) -> Result<Report> {
             }))
         }
         ConfigCommand::Show { key } => PARAMETER.show_pair(read()?, key),
-        ConfigCommand::Set { pairs } => set(context, pairs).map(Report::from),
+        ConfigCommand::Set { pairs, yes } => set(context, pairs, *yes).map(Report::from),
     }
 }
 
-fn set(context: &Context, words: &[String]) -> Result<()> {
+fn set(context: &Context, words: &[String], yes: bool) -> Result<()> {
     let pairs: Vec<(String, String)> = words
         .iter()
         .map(|pair| {
@@ -57,6 +60,7 @@ fn set(context: &Context, words: &[String]) -> Result<()> {
         })
         .collect::<Result<_>>()?;
     cairn_command::lists::warn_of_repeats(words);
+    super::recover::resume::confirm_release(context, &pairs, yes)?;
     let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
     context.block_on(async |client| {
         cairn_admin::config::set(&client, pairs).await?;

@@ -3,6 +3,7 @@
 //! `docs/guide/disaster.md`.
 
 mod access;
+pub mod resume;
 pub mod scan;
 
 use crate::context::Context;
@@ -11,6 +12,7 @@ use crate::password::Password;
 use crate::quote;
 use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::recovered;
 use cairn_command::facts::Mark;
 use cairn_command::metadata_server::{FreshDir, fresh_instance};
 use cairn_hosts::procedures::listen::own_address;
@@ -64,7 +66,8 @@ pub struct RecoverArgs {
     /// Goes on if the password does not open the secrets of services. S3 users, NFS exports and the like are then lost.
     #[arg(long)]
     accept_lost_secrets: bool,
-    /// Gives client hosts the rights that they have in the old metadata, also those that were taken away since.
+    /// Keeps the permissions of the old metadata in force, also those that were taken away since: the rights of client
+    /// hosts, and users, tokens, keys and exports.
     #[arg(long)]
     keep_grants: bool,
     /// Ids of chunk servers that `cs delete` removed, so that they do not count as missing.
@@ -76,6 +79,12 @@ pub struct RecoverArgs {
     /// Ids of the unnamed volumes that are block volumes, or `all`. The others become files under /recovered.
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = trimmed)]
     block_volumes: Vec<String>,
+    /// The size of a block volume that was created or grown after the backup, by its name or id; may be repeated.
+    #[arg(long, value_name = "VOLUME=SIZE", value_parser = named_size)]
+    size: Vec<(String, u64)>,
+    /// Lets such volumes end with their data. They may then be smaller than their file systems.
+    #[arg(long)]
+    accept_short: bool,
     /// Prompts for the cluster password. Needed when this host has no key.
     #[arg(short = 'p')]
     password: bool,
@@ -89,6 +98,11 @@ pub struct RecoverArgs {
 
 fn trimmed(text: &str) -> Result<String> {
     Ok(text.trim().to_owned())
+}
+
+fn named_size(text: &str) -> Result<(String, u64)> {
+    let (volume, size) = text.rsplit_once('=').context("give VOLUME=SIZE")?;
+    Ok((volume.strip_prefix("vol#").unwrap_or(volume).to_owned(), crate::units::size(size)?))
 }
 
 /// Options of `cs scan`.
@@ -139,6 +153,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         redundancy: args.replicas,
         block_volumes: block_volumes(&args.block_volumes)?,
         all_block_volumes: args.block_volumes.iter().any(|word| word == "all"),
+        sizes: args.size.iter().cloned().collect(),
         removed: args.removed.iter().copied().map(CsId).collect(),
         records,
         wall_ns: cairn_env_real::clock::wall(),
@@ -162,12 +177,21 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         );
         return Ok(Report::done().exit(exit::FAILED));
     }
+    if !report.unknown_sizes.is_empty() && !args.accept_short {
+        eprintln!(
+            "cairn: the size of {} block volumes is unknown, and nothing was changed: give each with --size \
+             VOLUME=SIZE, or use --accept-short and resize them before a guest uses them",
+            report.unknown_sizes.len()
+        );
+        return Ok(Report::done().exit(exit::FAILED));
+    }
     let Some(mut fresh) = fresh else {
         eprintln!("nothing was changed (--dry-run)");
         return Ok(Report::done());
     };
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
+    suspend_old_decisions(&mut state, report.index, args.keep_grants);
     let recovery = cairn_backup::recovered::value(options.wall_ns);
     cairn_meta::renew_pass_key(&mut state, cairn_wire::pass::PassKey(cairn_env_real::random_bytes()));
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
@@ -282,6 +306,31 @@ fn mark_roles(state: &mut MemKv, report: &Findings) {
     }
     for (key, value) in marks.written {
         cairn_meta::put_service_value(state, &key, value, report.index);
+    }
+}
+
+/// Permissions and deletions of the backup may have been taken back since.
+fn suspend_old_decisions(state: &mut MemKv, index: u64, keeps_access: bool) {
+    let old: recovered::Table = recovered::prefixes().flat_map(|it| cairn_meta::service_values(state, it)).collect();
+    let mut new = old.clone();
+    let kept = recovered::keep_trash(&mut new);
+    if !kept.is_empty() {
+        eprintln!(
+            "note: these are in the trash and no longer expire, because they may have been restored since: {}",
+            quote::escape(&kept.join(", "))
+        );
+    }
+    if !keeps_access && let count @ 1.. = recovered::stop_access(&mut new) {
+        eprintln!(
+            "note: {count} users, tokens, keys and exports are stopped, because they may have been removed since; see \
+             `cairn metadata stopped` and `cairn metadata resume`"
+        );
+    }
+    for key in old.keys().filter(|key| !new.contains_key(*key)) {
+        cairn_meta::delete_service_value(state, key);
+    }
+    for (key, value) in new.into_iter().filter(|(key, value)| old.get(key) != Some(value)) {
+        cairn_meta::put_service_value(state, &key, value, index);
     }
 }
 

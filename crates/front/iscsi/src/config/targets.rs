@@ -326,7 +326,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
     Configuration::read(&handle.store(), Scope::All).await?.insert_lun(name, &volume, &new)?;
     let info = volume.clone();
     let size = new.sector_size.unwrap_or_default().to_string();
-    let record = async move |local: Local| sectors::record(&local.cluster, &info, &size).await;
+    let record = async move |local: Local| cairn_peer::mirror::sectors::record(&local, &info, &size).await;
     handle.run(record).await.map_err(cairn_admin::Error::into_service)?;
     change(handle, |config| config.insert_lun(name, &volume, &new)).await
 }
@@ -335,7 +335,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
 async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFormat>) -> Result<SectorFormat, Error> {
     let info = info.clone();
     let wanted = wanted.map(|size| size.to_string());
-    let choose = async move |Local { cluster, .. }: Local| sectors::choose(&cluster, &info, wanted.as_deref()).await;
+    let choose = async move |local: Local| cairn_peer::mirror::sectors::choose(&local, &info, wanted.as_deref()).await;
     handle.run(choose).await.map_err(cairn_admin::Error::into_service)?.parse().map_err(invalid)
 }
 

@@ -7,7 +7,7 @@ use cairn_types::{
 };
 use cairn_wire::mds::Replica;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -76,6 +76,8 @@ pub struct Options {
     pub block_volumes: BTreeSet<VolumeId>,
     /// All volumes of unknown kind become block volumes.
     pub all_block_volumes: bool,
+    /// The sizes in bytes of the volumes of [`Report::unknown_sizes`], by name or id.
+    pub sizes: BTreeMap<String, u64>,
     /// Servers that were removed from the cluster: that they were not given is no loss.
     pub removed: BTreeSet<CsId>,
     /// The records that were found in packs.
@@ -108,6 +110,10 @@ pub enum RecoverError {
         "{one} and {other} both claim to be {cs}, and it is unknown which is newer; give only the one that served last"
     )]
     TwoStores { cs: CsId, one: String, other: String },
+    #[error("`{0}` names no block volume whose size is unknown")]
+    SizeNotAsked(String),
+    #[error("the size of volume {name} is a multiple of 4 KiB from {min} bytes on, where its data ends, up to 1 PiB")]
+    BadSize { name: String, min: u64 },
     /// The backup is of another cluster.
     #[error("the backup belongs to cluster {backup}, the chunk servers to {servers}")]
     OtherBackup {
@@ -329,6 +335,9 @@ pub struct Report {
     /// were dropped since, or are lost with a server that nobody named: only the operator can tell. A file
     /// whose pack is gone has the number zero.
     pub gone: Vec<(VolumeId, String, u64)>,
+    /// Block volumes that were created or grown after the backup, and have no layers to tell their size. Each has its
+    /// name and the size that it gets, which ends with its data.
+    pub unknown_sizes: Vec<(VolumeId, String, u64)>,
     /// Snapshots of the backup that were deleted and merged since, as `VOLUME@NAME`. They are no loss.
     pub deleted_snapshots: Vec<String>,
     /// Files that only snapshots of directories had, and whose data is on no server. Reading them fails.
@@ -410,6 +419,12 @@ impl fmt::Display for Report {
                 volume.chunks,
                 volume.redundancy
             )?;
+        }
+        if !self.unknown_sizes.is_empty() {
+            writeln!(f, "Block volumes whose size is unknown:")?;
+        }
+        for (volume, name, size) in &self.unknown_sizes {
+            writeln!(f, "  {volume:<9} {}: at least {}", escape(name), format_size(*size))?;
         }
         if self.packs > 0 {
             writeln!(f, "{} packs hold small files; an agent or a mount with full access finds them.", self.packs)?;

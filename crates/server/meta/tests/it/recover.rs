@@ -23,6 +23,7 @@ pub fn options() -> Options {
         redundancy: None,
         block_volumes: BTreeSet::new(),
         all_block_volumes: false,
+        sizes: Default::default(),
         records: Vec::new(),
         removed: BTreeSet::new(),
         wall_ns: Timestamp::from_secs(5_000),
@@ -846,6 +847,31 @@ fn no_server_that_joins_gets_the_id_of_one_that_a_recovery_was_not_given() {
     world.meta.check();
     assert!(report.is_whole(), "{report}");
     assert_eq!(world.chunks(volume).len(), 2);
+}
+
+#[test]
+fn a_new_or_grown_block_volume_gets_the_size_that_is_named_or_is_reported() {
+    let volume = VolumeId(17);
+    let sized =
+        |name: &str, size| Options { all_block_volumes: true, sizes: [(name.to_owned(), size)].into(), ..options() };
+    let mut servers = [listing(CsId(1025))];
+    servers[0].copies = vec![copy(5, volume, 0, 1)];
+    let (mut world, report) = must(&Options { all_block_volumes: true, ..options() }, &servers, None);
+    assert_eq!(report.unknown_sizes, [(volume, "recovered-17".to_owned(), report.nameless[0].size)]);
+    let backup = state(&mut world);
+    assert!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.is_empty());
+
+    servers[0].copies.push(copy(6, volume, 1, 1));
+    assert_eq!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.len(), 1);
+    for name in ["17", "recovered-17"] {
+        let (world, report) = must(&sized(name, 1 << 40), &servers, Some(backup.clone()));
+        world.meta.check();
+        let is_sized = matches!(report.problems[..], [.., Problem::Grown { now, .. }] if now == 1 << 40);
+        assert!(report.unknown_sizes.is_empty() && is_sized, "{report}");
+    }
+    let refusal = |options| recover(&options, &servers, Some(backup.clone())).err();
+    assert!(matches!(refusal(sized("17", 4096)), Some(RecoverError::BadSize { .. })));
+    assert!(matches!(refusal(sized("18", 1 << 40)), Some(RecoverError::SizeNotAsked(_))));
 }
 
 #[test]

@@ -17,9 +17,11 @@ fn remedy(it: &Mirror) -> Option<(String, String)> {
     let machine = it.group.as_ref().map(|group| format!("--vm {}", cairn_types::text::shell_quote(group)));
     let machine = machine.unwrap_or_else(|| volume.to_string());
     let force = format!("cairn replication failover {volume} --force");
+    // In an odd generation the primary is where it belongs.
+    let verb = if it.generation % 2 == 1 { "switchover" } else { "failback" };
     Some(match (it.state, it.role) {
         ("stalled", _) if it.is_in_sync => (
-            format!("cairn replication switchover {machine}"),
+            format!("cairn replication {verb} {machine}"),
             "Move its machine to the cluster that can write; nothing is lost".to_owned(),
         ),
         ("stalled", "primary") => (force, format!("In cluster {peer}, take over with the data that is there")),

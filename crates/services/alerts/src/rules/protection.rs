@@ -101,11 +101,16 @@ pub(super) fn diverged(view: &View) -> Vec<Condition> {
         "volume",
         "Both clusters can write",
         |list| {
-            let effect = "The two sides drift apart, and neither protects the other.";
-            Finding::new(Warning, format!("A failover was forced, and the original is still writable: {list}."), effect).run(
-            "cairn replication failback VOLUME --prepare",
-            "In the cluster that had it before, stop its clients and make it a replica. A snapshot keeps its data",
-        )
+            let effect = "Neither side protects the other. The original is locked, but keeps the clients that it has.";
+            Finding::new(
+                Warning,
+                format!("A failover was forced, and the original is still a primary: {list}."),
+                effect,
+            )
+            .run(
+                "cairn replication failback VOLUME --prepare",
+                "In the cluster that had it before, stop its clients and make it a replica. A snapshot keeps its data",
+            )
         },
     )
 }
@@ -123,9 +128,9 @@ pub(super) fn split(view: &View) -> Vec<Condition> {
         let mut finding = Finding::new(Warning, format!("{list}."), effect);
         for it in machines.iter().take(NAMED_MAX) {
             let purpose = format!("Stop their clients, and return these disks to the rest of {}", it.name);
-            for (verb, disks) in [("failback --alone", &it.failed_over), ("switchover", &it.switched_over)] {
+            for disks in [&it.failed_over, &it.switched_over] {
                 if !disks.is_empty() {
-                    let command = format!("cairn replication {verb} {}", words(disks));
+                    let command = format!("cairn replication failback --alone {}", words(disks));
                     finding = finding.run(command.as_str(), purpose.as_str());
                 }
             }

@@ -109,6 +109,7 @@ pub(super) fn recovery_hold(view: &View) -> Vec<Condition> {
         "mds.recovery.hold is 1, as `metadata recover` sets it.",
         "The cluster does not delete or overwrite any replica on its own, so it does not reclaim their space.",
     )
+    .run("cairn metadata stopped", "List the access that the recovery has stopped")
     .run("cairn config set mds.recovery.hold=0", "When you have checked the recovered data, lift the hold");
     Condition::of_cluster("The recovery hold is still set", finding)
 }

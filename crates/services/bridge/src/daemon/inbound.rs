@@ -147,8 +147,13 @@ impl Bridge {
                     volume.name
                 )));
             }
-            Place::Existing(tracked) if tracked.source().is_none() => {
+            Place::Existing(mut tracked) if tracked.source().is_none() => {
                 drop(placing);
+                // This side may be unable to reach the peer and ask.
+                let generation = volume.succession.as_ref().map_or(0, |it| it.generation);
+                if tracked.forked_at.is_none() && generation > tracked.generation.unwrap_or(0) {
+                    Box::pin(self.supersede(&mut tracked, peer, generation)).await?;
+                }
                 // A request from before this side took over is no news.
                 if volume.succession.as_ref().is_none_or(|it| it.generation >= tracked.generation.unwrap_or(0)) {
                     self.recheck(&tracked, peer).await?;
@@ -194,7 +199,14 @@ impl Bridge {
         if new != *old || name.as_ref() != Some(&new.name) {
             self.site.save_one(forget_ended(&old, &new), &mut new).await?;
         }
-        self.state(&new).await
+        let mut state = self.state(&new).await?;
+        if let Some(succession) = &volume.succession {
+            state.mates = Box::pin(self.mates(&new)).await?;
+            if let Some(tag) = succession.rule.as_ref().filter(|_| new.home.as_ref() == Some(&peer.fingerprint)) {
+                state.refuses_rule = !Box::pin(self.has_agreed_to_rule(peer, tag)).await?;
+            }
+        }
+        Ok(state)
     }
 
     /// The peer acts as the primary of a volume that is writable here. The error has the replication checked now.
@@ -219,6 +231,10 @@ impl Bridge {
         tags.remove(GLOBAL_ID_TAG);
         tags.remove(IDENTITY_TAG);
         tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));
+        if let Some(size) = old.get(sectors::TAG).filter(|_| tracked.role == Role::Mirrored) {
+            // The description may be older than the first export here.
+            tags.entry(sectors::TAG.to_owned()).or_insert_with(|| size.clone());
+        }
         Qos::take(&mut tags);
         let present = Qos::take(&mut old);
         // Limits would slow the transfers. Each side of a mirror keeps its own.
@@ -293,6 +309,8 @@ impl Bridge {
             is_recovered: tracked.is_recovered,
             source_generation: None,
             has_other_source: false,
+            mates: Vec::new(),
+            refuses_rule: false,
         })
     }
 

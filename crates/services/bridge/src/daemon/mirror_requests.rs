@@ -9,7 +9,7 @@ use crate::net::message::{Description, Purpose, Reply, parse_id};
 use crate::peers::Peer;
 use crate::replication::Schedule;
 use crate::tracked::Role;
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, sectors};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
@@ -49,6 +49,11 @@ impl Bridge {
                 self.follow_primary_name(&tracked, peer, &volume).await?;
             }
             Action::Inspect => {
+                if let Some(size) = request.sector_size.filter(|_| pair.side.is_primary())
+                    && sectors::of(&site.cluster, volume).await?.is_none()
+                {
+                    sectors::record(&site.cluster, &site.info(volume).await?, &size).await?;
+                }
                 self.mirrors.describe_now(&pair.peer).await;
                 return site.inspected(&pair).await.map(Reply::Mirror);
             }

@@ -4,6 +4,8 @@
 //! `Machines` and the server of attachments each own their state.
 
 mod claims;
+mod destination;
+mod ended;
 mod inbound;
 mod mirror_requests;
 mod mirrors;
@@ -20,6 +22,7 @@ mod sender;
 mod server;
 mod split;
 mod succession;
+mod supersession;
 mod switch;
 
 use crate::net::message::{CommandOutput, RouteRequest, RouteResponse};

@@ -2,6 +2,7 @@
 
 use super::Bridge;
 use super::inbound::not_shared;
+use super::split::with_warning;
 use super::succession::Inheritance;
 use crate::exports::Export;
 use crate::net::message::{Label, Promotion};
@@ -84,8 +85,9 @@ impl Bridge {
         let mut records = self.reload(group).await?;
         let mut batch = Batch::new();
         let mut report = Vec::new();
-        if point.is_none() && records.iter().any(Tracked::is_unconfirmed_primary) {
-            records.retain(Tracked::is_unconfirmed_primary);
+        let is_locked_primary = |it: &Tracked| it.is_unconfirmed_primary() || it.successor.is_some();
+        if point.is_none() && records.iter().any(is_locked_primary) {
+            records.retain(is_locked_primary);
             return Box::pin(self.force_primaries(records)).await;
         }
         let points = common_point(site, &records, point).await?;
@@ -117,8 +119,9 @@ impl Bridge {
             });
         }
         let text = format!("{} took over by force at recovery point {}", names(&records), points[0].label.name);
+        let warning = inherited.take_machines(&crate::peers::all(&site.store).await?);
         site.save(inherited.write(batch).event(Severity::Warning, "BRG-2002", text), &mut records).await?;
-        Ok(report)
+        Ok(with_warning(report, warning))
     }
 
     pub(super) async fn reload(&self, group: &[Tracked]) -> Result<Vec<Tracked>> {

@@ -177,18 +177,19 @@ impl Bridge {
         Ok(())
     }
 
-    /// Unlocks recovered primaries without the word of their peers. That counts as a forced failover. The caller has
-    /// claimed them.
+    /// Unlocks primaries that are recovered or have a successor, without the word of their peers. That counts as a
+    /// forced failover. The caller has claimed them.
     pub(super) async fn force_primaries(&self, mut group: Vec<Tracked>) -> Result<Vec<Switched>> {
         let site = &self.site;
         for tracked in &mut group {
             self.forget_rivals(&outgoing(&site.store, Some(tracked.id())).await?).await?;
             tracked.forked_at = site.snapshots(tracked.id()).await?.last().map(|it| it.label.id.to_string());
-            tracked.generation = Some(tracked.generation.unwrap_or(0).saturating_add(1).max(wall_ns()));
+            let known = tracked.generation.max(tracked.successor.take().map(|it| it.generation));
+            tracked.generation = Some(known.unwrap_or(0).saturating_add(1).max(wall_ns()));
             tracked.taken_at = None;
             tracked.is_recovered = false;
         }
-        let text = format!("{} took over by force after a recovery of the metadata", names(&group));
+        let text = format!("{} took over by force with the data that is here", names(&group));
         site.save(Batch::new().event(Severity::Warning, "BRG-2002", text), &mut group).await?;
         let primary = Some(site.name().await?);
         let report = |it: Tracked| Switched {

@@ -22,7 +22,7 @@ use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use futures::StreamExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -80,7 +80,8 @@ impl<'a> Round<'a> {
             let mut volume = site.describe(&tracked).await?;
             let purpose = Purpose::Replica(out.effective());
             volume.succession = Some(Box::new(bridge.succession(&tracked, &out).await?));
-            let sender = Sender::prepare_as(site, &mut round.link, tracked, volume, purpose).await?;
+            let mut sender = Sender::prepare_as(site, &mut round.link, tracked, volume, purpose).await?;
+            Box::pin(bridge.compare_roles(&mut sender.tracked, peer, &sender.remote)).await?;
             let is_outranked = bridge.is_outranked(&sender.tracked, peer, &sender.remote);
             let found = (sender.remote.is_primary, is_outranked);
             if found != (out.is_diverged, out.is_outranked) {
@@ -89,6 +90,10 @@ impl<'a> Round<'a> {
             round.members.push((out, sender));
         }
         let Some((out, sender)) = round.members.iter().find(|(_, sender)| sender.remote.is_primary) else {
+            let senders = || round.members.iter().map(|(_, sender)| sender);
+            let mut strays = BTreeSet::from_iter(senders().flat_map(|it| it.remote.mates.clone()));
+            strays.retain(|global_id| senders().all(|it| it.tracked.global_id != *global_id));
+            Box::pin(bridge.stop_strays(peer, &mut round.link, strays)).await?;
             return Ok(round);
         };
         let place = match bridge.is_outranked(&sender.tracked, peer, &sender.remote) {
@@ -136,7 +141,9 @@ impl<'a> Round<'a> {
     /// Sends the recovery points and the policy's snapshots that the peer lacks.
     pub(super) async fn send(&mut self) -> Result<()> {
         let blamed = Vec::from_iter(self.members.iter().filter(|it| it.0.error.is_some()).map(|it| it.0.key()));
-        for (out, sender) in &mut self.members {
+        // A new disk comes last, so that its first recovery point is one that the others have.
+        let (old, new): (Vec<_>, Vec<_>) = self.members.iter_mut().partition(|(out, _)| out.newest.is_some());
+        for (out, sender) in old.into_iter().chain(new) {
             hold_next(&self.bridge.site, out, sender).await?;
             let is_policys = |name: &str| out.policy.as_ref().is_some_and(|it| cairn_policy::owns(&it.name, name));
             let flow = Rc::clone(&sender.flow);

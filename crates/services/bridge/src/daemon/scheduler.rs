@@ -4,7 +4,7 @@ use super::{Bridge, rounds};
 use crate::exports;
 use crate::moves::{self, MoveState};
 use crate::peers;
-use crate::replication::{Outgoing, RULES, outgoing};
+use crate::replication::{ENDED, Ended, Outgoing, RULES, outgoing};
 use crate::site::optional;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Result, trash, volumes};
@@ -35,6 +35,8 @@ enum Work {
     CheckPoints,
     /// A replicated volume whose metadata was recovered.
     Recover(VolumeId),
+    /// A peer that has missed the end of a replication.
+    TellEnded(String),
     /// A switch that was interrupted.
     Settle(Vec<VolumeId>),
     Move(VolumeId),
@@ -50,6 +52,7 @@ impl Work {
             Self::Reconcile => super::reconcile::RULES_SUBJECT.to_owned(),
             Self::CheckPoints => "the recovery points of the replicas".to_owned(),
             Self::Recover(volume) => format!("the role of {volume} after the recovery of the metadata"),
+            Self::TellEnded(peer) => format!("the replications to peer {peer} that have ended"),
             Self::Settle(volumes) => format!("the switch of {}", list(volumes)),
             Self::Move(volume) => format!("the move of {volume}"),
             Self::Replicate(peer, volumes) => format!("the replication of {} to peer {peer}", list(volumes)),
@@ -92,6 +95,8 @@ struct Known {
     tracked: Vec<Tracked>,
     outgoing: Vec<Outgoing>,
     moves: Vec<moves::Move>,
+    /// The peers that have missed the end of a replication.
+    untold: BTreeSet<String>,
     /// The clock is read only if there are replications.
     clock: Option<cairn_service::AgreedClock>,
 }
@@ -171,7 +176,8 @@ impl Known {
         if !outgoing.is_empty() {
             clock = Some(cairn_service::AgreedClock::read(&bridge.site.cluster).await?);
         }
-        Ok(Self { peers, tracked, outgoing, moves, clock })
+        let untold = store.list::<Ended>(ENDED).await?.into_iter().map(|it| it.value.peer).collect();
+        Ok(Self { peers, tracked, outgoing, moves, untold, clock })
     }
 
     /// The replications of each volume that is the primary here, without their progress.
@@ -202,11 +208,12 @@ impl Scheduler {
     }
 
     fn plan(&self) -> Vec<Planned> {
-        let Known { peers, tracked, outgoing, moves, clock } = &self.known;
+        let Known { peers, tracked, outgoing, moves, untold, clock } = &self.known;
         let mut due: Vec<Work> = peers.iter().map(|peer| Work::Probe(peer.fingerprint.clone())).collect();
         due.extend((self.needs_reconcile && !(peers.is_empty() && tracked.is_empty())).then_some(Work::Reconcile));
         due.extend(tracked.iter().any(|it| matches!(it.role, Role::Replica { .. })).then_some(Work::CheckPoints));
         due.extend(tracked.iter().filter(|it| it.is_recovered && !it.is_stopped()).map(|it| Work::Recover(it.id())));
+        due.extend(untold.iter().cloned().map(Work::TellEnded));
         let mut unsettled: BTreeMap<_, Vec<VolumeId>> = BTreeMap::new();
         for it in tracked {
             match (&it.role, &it.handover) {
@@ -298,6 +305,7 @@ impl Bridge {
             Work::Reconcile => self.sweep().await.and(self.reconcile().await),
             Work::CheckPoints => self.check_points().await,
             Work::Recover(volume) => Box::pin(self.recover_role(volume)).await,
+            Work::TellEnded(peer) => Box::pin(self.tell_ended(&peer)).await,
             Work::Settle(volumes) => self.settle(&volumes).await,
             Work::Move(volume) => self.advance_move(volume).await,
             Work::Replicate(peer, volumes) => self.replicate(&peer, &volumes, false).await,
@@ -344,6 +352,8 @@ impl Bridge {
                     trash::set_role_aside(&site.store, it.id()).await?;
                 } else if listed.get(&it.volume).is_some_and(|name| name.starts_with(".incoming-")) {
                     let _ = volumes::rename(&site.cluster, it.id(), it.name.clone()).await;
+                } else {
+                    Box::pin(self.forget_former_successor(it)).await?;
                 }
             }
             for export in &exports {

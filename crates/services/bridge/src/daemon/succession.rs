@@ -3,12 +3,14 @@
 use super::Bridge;
 use crate::net::message::{Description, Label, Reply, Request, VolumeState};
 use crate::peers::{self, Peer};
-use crate::replication::{Origin, Outgoing, Rule, outgoing, outgoing_key};
+use crate::replication::{Origin, Outgoing, Rule, outgoing, outgoing_key, rule_key};
 use crate::tracked::Tracked;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::wall;
 use cairn_peer::recovery::{Sibling, Succession};
+use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
+use cairn_types::text::shell_quote;
 use std::collections::BTreeMap;
 
 /// The records that the promotion of a group writes. Its volumes share their rules.
@@ -19,10 +21,35 @@ pub(super) struct Inheritance {
 }
 
 impl Inheritance {
+    /// Whoever forces a failover here takes its machines, with their future disks. Returns a warning if a rule of a
+    /// plain peer is meant for further volumes.
+    pub(super) fn take_machines(&mut self, peers: &[Peer]) -> Option<String> {
+        let mut warning = None;
+        for rule in self.rules.values_mut().filter(|it| it.reversed_after.is_some()) {
+            rule.takes_new_disks = true;
+            let plain = peers.iter().find(|it| it.fingerprint == rule.peer && !it.is_member);
+            if let Some(peer) = plain.filter(|_| !is_of_one_machine(&rule.tag)) {
+                let command = agreement(&rule.tag, &peer.name);
+                warning =
+                    Some(format!("new machines with the tag {} are not replicated until you run {command}", rule.tag));
+            }
+        }
+        warning
+    }
+
     pub(super) fn write(&self, batch: Batch) -> Batch {
         let batch = self.rules.values().fold(batch, |batch, rule| batch.put(rule.key(), rule));
         self.outgoing.iter().fold(batch, |batch, out| batch.put(out.key(), out))
     }
+}
+
+fn is_of_one_machine(tag: &str) -> bool {
+    tag.split_once('=').is_some_and(|(key, _)| key == GROUP_TAG)
+}
+
+/// The command by which a cluster agrees to the rule of `peer`.
+pub(super) fn agreement(tag: &str, peer: &str) -> String {
+    format!("`cairn replication create --tag {} --to {peer}`", shell_quote(tag))
 }
 
 /// One of two clusters in which a volume is writable.
@@ -92,6 +119,19 @@ impl Bridge {
             unsent: out.unsent.clone(),
             is_joining: out.is_joining,
         })
+    }
+
+    /// True when the rule of a peer would go on selecting new volumes after a planned failover to this cluster.
+    pub(super) async fn has_agreed_to_rule(&self, peer: &Peer, tag: &str) -> Result<bool> {
+        if peer.is_member || self.accepts_machine_of(peer, tag).await? {
+            return Ok(true);
+        }
+        let rule = self.site.store.get::<Rule>(&rule_key(&peer.fingerprint, tag)).await?;
+        Ok(rule.is_some_and(|it| it.value.reversed_after.is_none()))
+    }
+
+    async fn accepts_machine_of(&self, peer: &Peer, tag: &str) -> Result<bool> {
+        Ok(is_of_one_machine(tag) && crate::machines::is_accepted(&self.site, peer).await?)
     }
 
     /// True when the peer has become the primary after the replica's source did, and is known to have had the volume.
@@ -172,7 +212,8 @@ impl Bridge {
         out.schedule = if is_unchanged { out.schedule } else { to.schedule };
         out.origin = Origin::Volume;
         let Some(tag) = tag else { return Ok(out) };
-        let wanted = Rule { tag, peer: to.peer.clone(), schedule: out.schedule, reversed_after: None };
+        let wanted =
+            Rule { tag, peer: to.peer.clone(), schedule: out.schedule, reversed_after: None, takes_new_disks: false };
         let rule = match rules.get(&wanted.key()) {
             Some(rule) => rule.clone(),
             None => self.reverse(wanted).await?,
@@ -191,7 +232,8 @@ impl Bridge {
             return Ok(Rule { schedule, ..own });
         }
         let newest = self.site.cluster.volumes().await?.iter().map(|it| it.volume.0).max();
-        Ok(Rule { reversed_after: newest.or(Some(u64::MAX)), ..wanted })
+        let takes_new_disks = self.accepts_machine_of(&self.site.peer(&wanted.peer).await?, &wanted.tag).await?;
+        Ok(Rule { reversed_after: newest.or(Some(u64::MAX)), takes_new_disks, ..wanted })
     }
 }
 

@@ -1,10 +1,12 @@
 //! Planned failover and failback. The primary is locked for good before the replica is unlocked.
 
 use super::Bridge;
+use super::destination::{Step, unchanged};
 use super::inbound::not_shared;
 use super::promote::names;
 use super::rounds::{GROUPS_AT_ONCE_MAX, Round};
 use super::split::{tolerate, with_warning};
+use super::succession::agreement;
 use crate::net::message::{Order, Promotion, Reply, Request, VolumeState, expect_reply};
 use crate::peers::Peer;
 use crate::replication::{
@@ -113,6 +115,16 @@ impl Bridge {
         if round.members.len() != group.len() {
             return Err(Error::Refused(format!("{} is not replicated to cluster {}", names(group), peer.name)));
         }
+        if let Some(tag) = round.members.iter().filter(|it| it.1.remote.refuses_rule).find_map(|it| it.0.origin.tag()) {
+            return Err(Error::Refused(format!(
+                "cluster {} has not agreed to the rule for the tag {tag}, so new volumes there would not be replicated; \
+                 run {} there first",
+                peer.name,
+                agreement(&tag, &self.site.name().await?)
+            )));
+        }
+        // The round may have unlocked them.
+        group.iter_mut().zip(&round.members).for_each(|(it, (_, sender))| it.clone_from(&sender.tracked));
         let _stopped = self.site.stop_machines(group.iter().map(Tracked::id), &peer.fingerprint).await?;
         self.begin_switch(group, false, RELEASE_WAIT).await?;
         round.link_limit = None;
@@ -221,33 +233,42 @@ impl Bridge {
     }
 
     pub(super) async fn failover(&self, order: &Failover) -> Result<Vec<Switched>> {
-        if !order.force {
-            self.catch_up().await;
-        }
-        let mut groups = with_groups(&self.site, &order.volumes, order.alone).await?;
-        // The check below names the disks that this leaves out.
-        for group in groups.iter_mut().filter(|_| order.force) {
-            without_new_disks(&self.site, group, order.point.as_deref()).await?;
-        }
         let scope = Scope::of(order.alone, order.whole);
-        let checked = match scope {
-            Scope::Named => Ok(()),
-            _ if order.force => self.check_forced(&groups.concat()).await,
-            _ => self.check_leaving(&groups.concat()).await,
-        };
-        let warning = tolerate(checked, scope)?;
-        let work = async |group: &[Tracked]| match (order.force, group[0].source(), &order.to) {
-            (true, ..) => self.force(group, order.point.as_deref()).await,
-            (_, Some(_), None) => {
+        if order.force {
+            return Box::pin(self.forced_failover(order, scope)).await;
+        }
+        self.catch_up().await;
+        let groups = with_groups(&self.site, &order.volumes, order.alone).await?;
+        let mut moving = Vec::new();
+        for group in groups.iter().filter(|_| scope != Scope::Named) {
+            match self.step_towards(group, order.to.as_deref()).await {
+                Ok(Step::HandOver(_) | Step::Fetch) => moving.extend_from_slice(group),
+                // The report has the refusal.
+                Ok(Step::Stay(_)) | Err(Error::Refused(_) | Error::Invalid(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let warning = tolerate(self.check_leaving(&moving).await, scope)?;
+        let work = async |group: &[Tracked]| match self.step_towards(group, order.to.as_deref()).await? {
+            Step::Stay(primary) => Ok(unchanged(group, &primary)),
+            Step::HandOver(peer) => self.hand_over(&peer, group).await,
+            Step::Fetch => {
                 self.check_names(group, &order.volumes).await?;
                 self.fetch(group, scope).await
             }
-            (_, _, Some(name)) => self.hand_over(&self.site.peer_named(name).await?, group).await,
-            (_, None, None) => match &outgoing(&self.site.store, Some(group[0].id())).await?[..] {
-                [only] => self.hand_over(&self.site.peer(&only.peer).await?, group).await,
-                _ => Err(Error::Invalid(format!("{} has several replicas; choose one with --to", names(group)))),
-            },
         };
+        Ok(with_warning(self.for_groups(groups, work).await?, warning))
+    }
+
+    async fn forced_failover(&self, order: &Failover, scope: Scope) -> Result<Vec<Switched>> {
+        let mut groups = with_groups(&self.site, &order.volumes, order.alone).await?;
+        // The check below names the disks that this leaves out.
+        for group in groups.iter_mut().filter(|group| group[0].source().is_some()) {
+            without_new_disks(&self.site, group, order.point.as_deref()).await?;
+        }
+        let checked = if scope == Scope::Named { Ok(()) } else { self.check_forced(&groups.concat()).await };
+        let warning = tolerate(checked, scope)?;
+        let work = async |group: &[Tracked]| self.force(group, order.point.as_deref()).await;
         Ok(with_warning(self.for_groups(groups, work).await?, warning))
     }
 
@@ -328,7 +349,7 @@ impl Bridge {
             let volumes = vec![group[0].global_id.clone()];
             let alone = order.alone;
             let prepare = order.prepare;
-            let order = Request::Order(Order::Failback(Failback { volumes, alone, prepare, whole: false }));
+            let order = Request::Order(Order::Failback(Failback { volumes, alone, prepare, whole: Some(false) }));
             let reply = self.site.connect(home).await?.call_and_wait(&order).await?;
             return expect_reply!(reply, Reply::Switched(it) => it);
         }
@@ -383,6 +404,7 @@ impl Bridge {
                 // The next failover here is then the later one, whatever the clocks say.
                 it.generation = it.generation.max(state.generation);
                 it.is_recovered = false;
+                it.successor = None;
                 it.newest = None;
                 it.since_ns = wall();
                 it.schedule = out.effective();

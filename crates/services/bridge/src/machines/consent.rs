@@ -16,7 +16,7 @@ fn key(peer: &Peer) -> String {
     format!("{PREFIX}{}", peer.fingerprint)
 }
 
-pub(super) async fn is_given(site: &Site, peer: &Peer) -> Result<bool> {
+pub(crate) async fn is_given(site: &Site, peer: &Peer) -> Result<bool> {
     Ok(site.store.get::<Mark>(&key(peer)).await?.is_some())
 }
 

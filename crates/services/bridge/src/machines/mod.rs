@@ -14,6 +14,7 @@ mod readiness;
 mod rehearsal;
 mod survey;
 
+pub(crate) use consent::is_given as is_accepted;
 pub use consent::{accept, accepted, revoke};
 pub use rehearsal::Rehearsal;
 

@@ -10,7 +10,7 @@ mod verify;
 pub(crate) use cairn_peer::mirror::{message, records};
 
 pub(crate) use plan::unmirrored;
-pub use plan::{Plan, Switch};
+pub use plan::{Destination, Plan, Switch};
 pub use records::{Mirror, MirrorVerification, list};
 pub(crate) use switch::not_forced;
 pub use switch::{force, switchover};

@@ -1,8 +1,9 @@
 //! Which mirrors a switchover or a forced failover takes, and which disks of their machines it leaves behind.
 
 use super::records::{Content, Pair};
+use crate::replication::failed_over_already;
 use crate::site::Site;
-use cairn_admin::{Error, Result, volumes};
+use cairn_admin::{Error, Result, Split, volumes};
 use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
 use cairn_wire::mds::VolumeInfo;
@@ -18,6 +19,21 @@ pub struct Switch {
     pub alone: bool,
     /// This side serves without the other side and the witness.
     pub force: bool,
+    pub to: Destination,
+}
+
+/// The cluster that has the primaries after a switchover. Those that are there already stay.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Destination {
+    /// The one in which they do not belong. If all are there already, that is an error.
+    #[default]
+    Away,
+    /// The one in which they belong. If all are there already, that is an error.
+    Home,
+    /// This cluster or the peer, by name.
+    Cluster(String),
+    /// The one that has the secondary of the first volume.
+    OtherSide,
 }
 
 /// What a [`Switch`] would do.
@@ -25,6 +41,8 @@ pub struct Switch {
 pub struct Plan {
     /// Each begins with a volume that was named.
     pub(super) groups: Vec<Vec<Pair>>,
+    /// Those that were named, and are at the destination with their groups.
+    pub(super) staying: Vec<Pair>,
     pub(super) is_forced: bool,
     /// The disks of the same machines that would not move, each with the reason.
     left_behind: BTreeSet<String>,
@@ -66,10 +84,17 @@ impl Switch {
                     .ok_or_else(|| Error::NotFound(format!("volume {name} has no mirror")))?,
             );
         }
-        let mut plan = Plan { groups: Vec::new(), is_forced: self.force, left_behind: BTreeSet::new() };
-        for own in &named {
-            if !plan.groups.iter().any(|group| group[0].is_grouped_with(own)) {
-                let elsewhere = if !own.side.is_primary() {
+        let mut plan =
+            Plan { groups: Vec::new(), staying: Vec::new(), is_forced: self.force, left_behind: BTreeSet::new() };
+        for given in &named {
+            if !plan.groups.iter().any(|group| group[0].is_grouped_with(given)) {
+                let Some(own) = self.first_to_move(site, given, &named, &all).await? else {
+                    plan.staying.push((*given).clone());
+                    continue;
+                };
+                let elsewhere = if self.alone {
+                    Vec::new()
+                } else if !own.side.is_primary() {
                     own.unmirrored.clone()
                 } else if self.force {
                     Vec::new()
@@ -77,25 +102,55 @@ impl Switch {
                     unmirrored(own, &all, &catalog)
                 };
                 plan.left_behind.extend(elsewhere.iter().map(|name| format!("{name} (not mirrored between the two)")));
-                self.add_group(&mut plan, own, &named, &all)?;
+                self.add_group(&mut plan, own, &named, &all);
             }
         }
         Ok(plan)
     }
 
-    fn add_group(&self, plan: &mut Plan, own: &Pair, named: &[&Pair], all: &[Pair]) -> Result<()> {
+    /// A disk of the group of `given` that is not at the destination yet, preferably that one.
+    async fn first_to_move<'a>(
+        &self,
+        site: &Site,
+        given: &'a Pair,
+        named: &[&Pair],
+        all: &'a [Pair],
+    ) -> Result<Option<&'a Pair>> {
+        let group = || all.iter().filter(|it| it.is_grouped_with(given) && (!self.alone || named.contains(it)));
+        // The oldest disk tells where the machine belongs.
+        let is_home = group().min_by_key(|it| it.volume).unwrap_or(given).side.is_home;
+        let is_for_here = match &self.to {
+            Destination::Cluster(name) if *name == site.name().await? => true,
+            Destination::Cluster(name) if self.force => {
+                return Err(Error::Invalid(format!(
+                    "a failover is forced in the cluster that takes over; run it in {name}"
+                )));
+            }
+            Destination::Cluster(name) if site.peer_named(name).await?.fingerprint == given.peer => false,
+            Destination::Cluster(name) => {
+                return Err(Error::Refused(format!("volume {} is not mirrored with cluster {name}", given.name)));
+            }
+            Destination::Away => !is_home,
+            Destination::Home => is_home,
+            Destination::OtherSide => !given.side.is_primary(),
+        };
+        let found = [given].into_iter().chain(group()).find(|it| self.force || it.side.is_primary() != is_for_here);
+        let subject = format!("volume {}", given.name);
+        match (found, &self.to) {
+            (None, Destination::Away) if is_for_here => Err(failed_over_already(&subject, &site.name().await?)),
+            (None, Destination::Away) => Err(failed_over_already(&subject, &site.peer(&given.peer).await?.name)),
+            (None, Destination::Home) => Err(Error::Refused(format!("{subject} has not failed over"))),
+            _ => Ok(found),
+        }
+    }
+
+    fn add_group(&self, plan: &mut Plan, own: &Pair, named: &[&Pair], all: &[Pair]) {
         let mut group = vec![own.clone()];
         for it in all.iter().filter(|it| it.is_grouped_with(own) && it.volume != own.volume) {
             let is_there = !self.force && it.side.is_primary() != own.side.is_primary();
             let why = match named.contains(&it) {
-                true if is_there => {
-                    return Err(Error::Refused(format!(
-                        "the primaries of volumes {} and {} are in different clusters; name the one that is to move",
-                        own.name, it.name
-                    )));
-                }
-                false if is_there || (self.alone && self.force && it.side.is_primary()) => continue,
-                false if self.alone => "not named; --vm takes the whole machine",
+                _ if is_there => continue,
+                false if self.alone => continue,
                 false if self.force && it.content == Content::Partial && !it.side.is_recovered => {
                     "its first copy is not complete"
                 }
@@ -107,7 +162,6 @@ impl Switch {
             plan.left_behind.insert(format!("{} ({why})", it.name));
         }
         plan.groups.push(group);
-        Ok(())
     }
 }
 
@@ -141,10 +195,10 @@ impl Plan {
         self.groups.iter().filter(|_| self.is_forced).filter_map(|group| caution(group)).collect()
     }
 
-    /// Says which disks of the machines would stay behind, if any would.
-    pub fn warning(&self) -> Option<String> {
-        let names = self.left_behind.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        (!names.is_empty()).then(|| format!("a part of the machine would stay behind: {names}"))
+    /// The disks of the machines that would stay behind, if any would.
+    pub fn split(&self) -> Option<Split> {
+        let volumes = Vec::from_iter(self.left_behind.iter().cloned());
+        (!volumes.is_empty()).then(|| Split { volumes, ..Split::default() })
     }
 }
 

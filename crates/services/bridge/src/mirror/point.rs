@@ -32,7 +32,9 @@ impl Site {
         let is_blocked = now.side.is_primary() && (now.side.is_recovered || log.standing == Standing::Leaving);
         let has_followed = !now.side.is_primary() && now.content != super::records::Content::Partial;
         let size = has_followed.then_some(self.info(pair.volume()).await?.size);
-        Ok(MirrorReply::Inspected { is_stalled, round: stands.then_some(log.round), last_test, is_blocked, size })
+        let round = stands.then_some(log.round);
+        let sector_size = cairn_records::sectors::of(&self.cluster, pair.volume()).await?.map(str::to_owned);
+        Ok(MirrorReply::Inspected { is_stalled, round, last_test, is_blocked, size, sector_size })
     }
 
     /// The standing round and the last test of the other side.

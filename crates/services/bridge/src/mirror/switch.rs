@@ -2,7 +2,7 @@
 
 use super::message::{Action, MirrorReply};
 use super::records::Pair;
-use super::{FORCED_RECOVERY_GENERATIONS, Mirror, POLL, Plan, SWITCH_TIME_MAX, Switch};
+use super::{Destination, FORCED_RECOVERY_GENERATIONS, Mirror, POLL, Plan, SWITCH_TIME_MAX, Switch};
 use crate::net::message::{Order, Reply, Request};
 use crate::site::{Site, unavailable};
 use cairn_admin::dependents::{self, Operation};
@@ -27,13 +27,13 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// the volumes.
 #[boxed]
 pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
-    Switch { volumes: vec![name.to_owned()], ..Switch::default() }.run(site, false).await
+    Switch { volumes: vec![name.to_owned()], to: Destination::OtherSide, ..Switch::default() }.run(site, false).await
 }
 
 /// Makes this side of a volume's machine serve without the other side and the witness. It is refused while the other
 /// side can write.
 pub async fn force(site: &Site, name: &str) -> Result<Mirror> {
-    Switch { volumes: vec![name.to_owned()], alone: false, force: true }.run(site, false).await
+    Switch { volumes: vec![name.to_owned()], force: true, ..Switch::default() }.run(site, false).await
 }
 
 pub(crate) fn not_forced(pair: &Pair, why: &str) -> Error {
@@ -45,10 +45,14 @@ impl Switch {
     #[boxed]
     pub async fn run(&self, site: &Site, partial: bool) -> Result<Mirror> {
         let plan = self.plan(site).await?;
-        if let Some(warning) = plan.warning().filter(|_| !partial) {
-            return Err(Error::Refused(format!("{warning}; confirm that with `partial`")));
+        let split = plan.split();
+        if let Some(split) = split.clone().filter(|_| !partial) {
+            return Err(Error::WouldSplit(split));
         }
-        plan.run(site).await?.into_iter().next().ok_or_else(|| Error::Invalid("name a volume".to_owned()))
+        let first = plan.run(site).await?.into_iter().next();
+        let mut first = first.ok_or_else(|| Error::Invalid("name a volume".to_owned()))?;
+        first.warnings.extend(split.map(|it| it.finding()));
+        Ok(first)
     }
 }
 
@@ -65,6 +69,9 @@ impl Plan {
         }
         let all = self.groups.concat();
         let mut mirrors = if self.is_forced { site.mirrors(&all).await? } else { site.steady_mirrors(&all).await? };
+        if !self.staying.is_empty() {
+            mirrors.extend(site.mirrors(&self.staying).await?);
+        }
         mirrors.iter_mut().take(1).for_each(|first| first.warnings = self.cautions());
         Ok(mirrors)
     }

@@ -9,11 +9,12 @@ mod splits;
 pub use cairn_peer::recovery::{Failback, Failover, LastTest, Schedule, Switched, TransferProgress};
 pub use groups::{GroupDetails, GroupDisk, GroupPoint, ProtectedGroup, group, groups};
 pub(crate) use records::{
-    OUTGOING, Origin, Outgoing, RULES, Rule, TRANSFERS, outgoing, outgoing_key, test_key, transfer_key,
+    ENDED, Ended, OUTGOING, Origin, Outgoing, RULES, Rule, TRANSFERS, outgoing, outgoing_key, rule_key, test_key,
+    transfer_key,
 };
 pub use records::{Replication, list};
 pub use recovery::{RecoveryTest, TestClone, failback, failover, left_behind, test};
-pub(crate) use recovery::{common_point, refuse_to_split, with_groups, without_new_disks};
+pub(crate) use recovery::{common_point, failed_over_already, refuse_to_split, with_groups, without_new_disks};
 pub(crate) use retention::{mixed_intervals, retained};
 pub use splits::{SplitMachine, split_machines};
 
@@ -21,13 +22,14 @@ use crate::net::link::IfBusy;
 use crate::net::message::{Order, Purpose, Reply, Request};
 use crate::peers::{self, Peer};
 use crate::site::{Site, optional};
-use crate::tracked::{RECOVERED, Role, Tracked};
+use crate::tracked::{self, RECOVERED, Role, SUPERSEDED, Tracked};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::transfer::changed_size;
 use cairn_admin::{Error, Result, locks, volumes};
 use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
+use cairn_stdx::planted;
 use cairn_wire::mds::catalog::VolumeDetails;
 use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
@@ -119,6 +121,9 @@ impl Site {
             let name = &tracked.name;
             return Err(Error::Refused(format!("volume {name} is mirrored; end that with `cairn replication delete`")));
         }
+        if tracked.successor.is_some() {
+            return Err(Error::Refused(format!("volume {}: {SUPERSEDED}", tracked.name)));
+        }
         if tracked.role != Role::Primary || locks::locked(&self.store).await?.contains(&tracked.id()) {
             let name = &tracked.name;
             return Err(Error::Refused(format!("volume {name} is a replica or a copy, or is in another cluster")));
@@ -188,7 +193,7 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
     fresh.retain(|it| schedule_of(it.volume).is_none());
     site.check_destination(&peer, &fresh, Purpose::Replica(schedule)).await?;
     if let Some(tag) = new.tag {
-        let rule = Rule { tag, peer: peer.fingerprint.clone(), schedule, reversed_after: None };
+        let rule = Rule { tag, peer: peer.fingerprint.clone(), schedule, reversed_after: None, takes_new_disks: false };
         site.store.commit(Batch::new().put(rule.key(), &rule)).await?;
     }
     for tracked in &chosen {
@@ -278,7 +283,7 @@ async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
 #[boxed]
 pub async fn rules(site: &Site) -> Result<Vec<ReplicationRule>> {
     let peers = peers::all(&site.store).await?;
-    let show = |Rule { tag, peer, schedule, reversed_after }| ReplicationRule {
+    let show = |Rule { tag, peer, schedule, reversed_after, .. }| ReplicationRule {
         tag,
         peer: peers::name_of(&peers, &peer),
         schedule,
@@ -296,7 +301,11 @@ pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<Stri
     };
     let is_meant = |peer: &String| only.as_ref().is_none_or(|only| only == peer);
     let (volume, origin, mut is_found) = match (subject.volume, subject.tag) {
-        (Some(volume), None) => (Some(site.primary(&volume).await?.id()), Origin::Volume, false),
+        (Some(volume), None) => {
+            let tracked = site.tracked_by_name(&volume).await?;
+            let id = if tracked.successor.is_some() { tracked.id() } else { site.primary(&volume).await?.id() };
+            (Some(id), Origin::Volume, false)
+        }
         (None, Some(tag)) => {
             let mut rules = site.store.list::<Rule>(RULES).await?;
             rules.retain(|rule| rule.value.tag == tag && is_meant(&rule.value.peer));
@@ -321,10 +330,19 @@ pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<Stri
 }
 
 impl Site {
-    /// Deletes the record and the recovery points taken here. Returns a note if the peer could not be told.
+    /// Deletes the record and the recovery points taken here. Returns a note if the peer could not be told yet.
     pub(crate) async fn stop_replicating(&self, out: &Outgoing, tell: bool) -> Result<Option<String>> {
         let hold = cairn_policy::hold_key(out.id(), &out.peer);
-        self.store.commit(Batch::new().delete(out.key()).delete(hold).delete(out.next_hold_key())).await?;
+        let ended = Ended { volume: out.volume, global_id: out.global_id.clone(), peer: out.peer.clone() };
+        let mut batch = Batch::new().delete(out.key()).delete(hold).delete(out.next_hold_key());
+        let record = tracked::get(&self.store, out.id()).await?;
+        if let Some(old) = record.filter(|it| it.successor.as_ref().is_some_and(|it| it.peer == out.peer)) {
+            batch = Tracked { successor: None, ..old }.write(batch);
+        }
+        if !planted!("ended_replica_stays_in_its_group") {
+            batch = batch.put(ended.key(), &ended);
+        }
+        self.store.commit(batch).await?;
         let Ok(peer) = self.peer(&out.peer).await else { return Ok(None) };
         // After a failover these are the recovery points of a replica. In the trash they are the base for a restore.
         let is_ordinary = |it: Tracked| it.role == Role::Primary && !cairn_admin::trash::holds(it.id(), &it.name);
@@ -338,7 +356,14 @@ impl Site {
             }
         }
         let request = Request::StopReplica { global_id: out.global_id.clone() };
-        Ok(if tell { self.notify(&peer, request).await } else { None })
+        if !tell {
+            return Ok(None);
+        }
+        let note = self.notify(&peer, request).await;
+        if note.is_none() {
+            self.store.commit(Batch::new().delete(ended.key())).await?;
+        }
+        Ok(note.map(|note| format!("{note}; the bridge goes on trying")))
     }
 
     pub(crate) async fn point_names(&self, peer: &Peer) -> Result<PointNames> {

@@ -18,6 +18,7 @@ use utoipa::ToSchema;
 
 pub(crate) const OUTGOING: &str = "bridge/out/";
 pub(crate) const RULES: &str = "bridge/rule/";
+pub(crate) const ENDED: &str = "bridge/ended/";
 /// Not below `bridge/`, whose every change makes the scheduler read its records.
 pub(crate) const TRANSFERS: &str = "replication-progress/";
 /// A recovery point is late when it is older than two intervals and this.
@@ -154,6 +155,22 @@ impl Outgoing {
     }
 }
 
+/// A replication that has ended, until its peer has been told.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Ended {
+    pub volume: u64,
+    pub global_id: String,
+    pub peer: String,
+}
+
+impl Record for Ended {}
+
+impl Ended {
+    pub(crate) fn key(&self) -> String {
+        format!("{ENDED}{}/{}", self.peer, self.global_id)
+    }
+}
+
 /// Replicates every volume with a tag.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Rule {
@@ -163,14 +180,21 @@ pub(crate) struct Rule {
     /// Of a rule that a failover has brought here: the highest id of a volume at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reversed_after: Option<u64>,
+    /// Of such a rule for a plain peer: an operator of this cluster has taken its machines, so it selects their new disks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_new_disks: bool,
 }
 
 impl Record for Rule {}
 
 impl Rule {
     pub(crate) fn key(&self) -> String {
-        format!("{RULES}{}/{}", self.peer, self.tag)
+        rule_key(&self.peer, &self.tag)
     }
+}
+
+pub(crate) fn rule_key(peer: &str, tag: &str) -> String {
+    format!("{RULES}{peer}/{tag}")
 }
 
 /// One volume's replication to or from one peer.

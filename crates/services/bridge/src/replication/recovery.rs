@@ -122,7 +122,7 @@ pub(crate) async fn common_point(site: &Site, group: &[Tracked], wanted: Option<
 
 /// Leaves the disks out of a group that were added to it, while they keep it from having a recovery point in common.
 pub(crate) async fn without_new_disks(site: &Site, group: &mut Vec<Tracked>, wanted: Option<&str>) -> Result<()> {
-    let is_new = |it: &Tracked| it.succession.as_ref().is_some_and(|it| it.is_joining);
+    let is_new = |it: &Tracked| it.newest.is_none() || it.succession.as_ref().is_some_and(|it| it.is_joining);
     if group.iter().any(is_new)
         && !group.iter().all(is_new)
         && optional(common_point(site, group, wanted).await)?.is_none()
@@ -200,6 +200,14 @@ pub(crate) fn refuse_to_split(left: &[String]) -> Result<()> {
     Err(Error::WouldSplit(Split { volumes: left.to_vec(), ..Split::default() }))
 }
 
+/// Refuses a switch without a destination, which may be the repetition of one that has succeeded.
+pub(crate) fn failed_over_already(subject: &str, primary: &str) -> Error {
+    Error::Refused(format!(
+        "{subject} has failed over to cluster {primary} already; `cairn replication failback` returns it, and --to names \
+         any destination"
+    ))
+}
+
 /// If a switch was refused because it would split a group, the sentence that names what would stay behind.
 pub fn left_behind(error: &impl AsRef<dyn std::error::Error>) -> Option<String> {
     let mut causes = std::iter::successors(Some(error.as_ref()), |cause| cause.source());
@@ -220,11 +228,16 @@ pub async fn failover(site: &Site, failover: Failover) -> Result<Vec<Switched>> 
     if failover.point.is_some() && !failover.force {
         return Err(Error::Invalid("only a forced failover goes back to a recovery point".to_owned()));
     }
-    order(site, Order::Failover(failover)).await
+    if let Some(to) = failover.to.as_ref().filter(|_| failover.force)
+        && *to != site.name().await?
+    {
+        return Err(Error::Invalid(format!("a failover is forced in the cluster that takes over; run it in {to}")));
+    }
+    order(site, Order::Failover(Failover { whole: failover.whole.or(Some(true)), ..failover })).await
 }
 
 /// Returns volumes to the cluster that they came from. It fails only if no group has switched.
 #[boxed]
 pub async fn failback(site: &Site, failback: Failback) -> Result<Vec<Switched>> {
-    order(site, Order::Failback(failback)).await
+    order(site, Order::Failback(Failback { whole: failback.whole.or(Some(true)), ..failback })).await
 }

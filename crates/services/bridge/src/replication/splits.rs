@@ -19,7 +19,7 @@ pub struct SplitMachine {
     pub elsewhere: BTreeMap<String, String>,
     /// The replicated disks that have left the machine's own cluster. A failback returns them.
     pub failed_over: BTreeSet<String>,
-    /// The mirrored disks that have left it. A switchover returns them.
+    /// The mirrored disks that have left it. They fail back apart from those.
     pub switched_over: BTreeSet<String>,
 }
 

@@ -174,7 +174,7 @@ impl Controller {
             }
             None => attributes.extend(encryption.map(|key| ("encryption".to_owned(), key))),
         }
-        self.store.commit(Batch::new().put(key(path), &Owned { request, deleted: false })).await?;
+        self.store.commit(Batch::new().put(key(path), &Owned { request, deleted: false, is_recovered: false })).await?;
         if let Some(snapshot) = snapshot {
             // The record stays after a failure, because another controller may be restoring to this path.
             self.restore_directory(&snapshot, path).await?;

@@ -51,7 +51,7 @@ impl Controller {
         for stored in self.store.list::<Owned>(PREFIX).await? {
             let path = &stored.key[PREFIX.len()..];
             let Some(trashed) = Trashed::parse(path).filter(|_| stored.value.deleted) else { continue };
-            if clock.expiry_time().is_ok_and(|now| trashed.expiry <= now) {
+            if !stored.value.is_recovered && clock.expiry_time().is_ok_and(|now| trashed.expiry <= now) {
                 let removed = async {
                     self.reclaim_directory(&trashed.former_path).await?;
                     self.remove_directory(path).await
@@ -72,7 +72,7 @@ impl Controller {
         for stored in self.store.list::<Owned>(&trash_prefix(parent)).await? {
             let in_trash = &stored.key[PREFIX.len()..];
             if Trashed::parse(in_trash).is_some_and(|trashed| trashed.former_path == path) && !exists(in_trash).await? {
-                let owned = Owned { deleted: false, ..stored.value };
+                let owned = Owned { deleted: false, is_recovered: false, ..stored.value };
                 let batch = Batch::new().expect(key(path), 0).put(key(path), &owned).delete(&stored.key);
                 return Ok(self.store.commit(batch).await.map(drop)?);
             }

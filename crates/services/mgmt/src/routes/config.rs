@@ -14,6 +14,9 @@ struct ConfigUpdate {
     /// The new value of each parameter to change.
     #[schema(example = json!({"mds.wd.offline_tout": 300}))]
     values: BTreeMap<String, u64>,
+    /// Releases `mds.recovery.hold` although that deletes something. Without it, the refusal lists what would go.
+    #[serde(default)]
+    delete_expired: bool,
 }
 
 async fn current(app: &App, page: &PageQuery) -> ApiResult<Json<Page<Parameter>>> {
@@ -33,7 +36,17 @@ async fn list_config(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiR
     responses((status = 200, body = Page<Parameter>)),
     extensions(("x-cairn" = json!(Rules::NONE.records("values")))))]
 async fn update_config(_: Admin, app: App, Json(update): Json<ConfigUpdate>) -> ApiResult<Json<Page<Parameter>>> {
-    let pairs = update.values.into_iter().map(|(key, value)| (key, value.to_string())).collect();
-    app.run(async move |local| config::set(&local.client, pairs).await).await?;
+    let pairs: Vec<_> = update.values.into_iter().map(|(key, value)| (key, value.to_string())).collect();
+    let set = async move |local: cairn_admin::Local| {
+        let deletions = if update.delete_expired { Vec::new() } else { crate::hold::deletions(&local, &pairs).await? };
+        if !deletions.is_empty() {
+            return Err(cairn_admin::Error::Refused(format!(
+                "releasing the hold deletes {}; confirm with `delete_expired`, or with `cairn config set --yes`",
+                deletions.join(", ")
+            )));
+        }
+        config::set(&local.client, pairs).await
+    };
+    app.run(set).await?;
     current(&app, &PageQuery::default()).await
 }

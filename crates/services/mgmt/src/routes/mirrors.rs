@@ -4,7 +4,7 @@ use super::peers::PeerNotes;
 use crate::prelude::*;
 use cairn_bridge::Site;
 use cairn_bridge::manager::{self, ManagerStatus, NewRegistration, WitnessEvent};
-use cairn_bridge::mirror::{self, Mirror, NewMirror, Switch, VerifyMirror};
+use cairn_bridge::mirror::{self, Destination, Mirror, NewMirror, Switch, VerifyMirror};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -44,21 +44,24 @@ async fn delete_mirror(_: Operator, app: App, Path(volume): Path<String>) -> Api
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct SwitchQuery {
-    /// Leaves out the other volumes with the same tag `vm`. Default: true for a switchover, else false.
+    /// Leaves out the other volumes with the same tag `vm`. Default: false.
     alone: Option<bool>,
-    /// Goes on although a part of the machine stays behind. Default: true.
+    /// Goes on although a part of the machine stays behind. Default: false.
     partial: Option<bool>,
+    /// The cluster that takes over. Without it, a switchover of a volume that has failed over already is refused.
+    to: Option<String>,
 }
 
 impl SwitchQuery {
     async fn run(self, app: App, volume: String, force: bool) -> ApiResult<Json<Mirror>> {
-        let switch = Switch { volumes: vec![volume], alone: self.alone.unwrap_or(!force), force };
-        let partial = self.partial != Some(false);
+        let to = self.to.map_or(Destination::Away, Destination::Cluster);
+        let switch = Switch { volumes: vec![volume], alone: self.alone == Some(true), force, to };
+        let partial = self.partial == Some(true);
         app.run(async move |local| switch.run(&Site::new(&local), partial).await).await.map(Json)
     }
 }
 
-/// Makes the secondary of a volume, or those of its machine, the primary, with nothing lost.
+/// Makes the secondaries of a volume's machine the primaries, with nothing lost.
 #[utoipa::path(post, path = "/mirrors/{volume}/switchover", tag = "replication",
     params(("volume" = String, Path), SwitchQuery), responses((status = 200, body = Mirror)))]
 async fn switch_mirror_over(

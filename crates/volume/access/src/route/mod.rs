@@ -137,6 +137,9 @@ pub(crate) async fn open(
         let confirmed = timeout(CONFIRMATION_WAIT, Box::pin(role_confirmed(site, volume))).await;
         confirmed.map_err(|_| unavailable(tracked::RECOVERED))??;
     }
+    if tracked.as_ref().is_some_and(|tracked| tracked.successor.is_some()) {
+        return Err(Error::Refused(tracked::SUPERSEDED.to_owned()));
+    }
     match tracked.map(|tracked| (tracked.role, tracked.global_id)) {
         Some((Role::Switching { is_move: true }, _)) => Err(unavailable("the volume is moving to another cluster")),
         Some((Role::Mirrored, _)) => {

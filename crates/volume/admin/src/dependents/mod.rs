@@ -256,8 +256,7 @@ pub async fn export_warnings(cluster: &Cluster, volume: &str) -> Result<Vec<Stri
         let effect = "a host takes them for two disks, and the access rules of one do not protect the other";
         warnings.push(format!("volume {name} {} and {}; {effect}", lun.describe(), namespace.describe()));
     }
-    if let Some(peer) =
-        all.iter().find(|dependent| matches!(dependent, Dependent::Mirror { .. } | Dependent::Export { .. }))
+    if let Some(peer) = all.iter().find(|dependent| matches!(dependent, Dependent::Export { .. }))
         && let Some(size) = sectors::of(cluster, info.volume).await?.filter(|size| *size != sectors::DEFAULT)
     {
         warnings.push(format!("volume {name} {}; give the sector size {size} there too", peer.describe()));

@@ -2,11 +2,14 @@
 
 use super::{PREFIX, TrashRecord, contains, purge, roles, store};
 use crate::locks::Mark;
+use crate::recovered::Table;
 use crate::{Error, Local, Result, volumes};
 use cairn_env_real::{clock, runtime};
 use cairn_macros::boxed;
-use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
+use cairn_records::csi::directories::{self, Owned, Trashed};
+use cairn_service::{Backoff, Batch, Duty, Handle, Record, Stored};
 use cairn_types::{Timestamp, VolumeId};
+use cairn_wire::envelope;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::safeguards::{PROTECTIONS, purge_key};
 use std::time::Duration;
@@ -27,6 +30,30 @@ const PURGING: &str = "purge";
 pub async fn run_expiry(handle: Handle) {
     let duty = Duty::new("trash", "could not expire the trash", Backoff::fixed(RETRY_PAUSE_MIN)).uninterruptible();
     match duty.run(|| watch(&handle, &duty)).await {}
+}
+
+/// Keeps all that is in the trash of a recovered table, because it may have been restored and used since the backup.
+/// Returns its names.
+pub(crate) fn end_expiry(table: &mut Table) -> Vec<String> {
+    let is_purging = |id: &str| id.parse().is_ok_and(|id| table.contains_key(&purge_key(VolumeId(id))));
+    let mut names = Vec::new();
+    let mut changed = Table::new();
+    for (key, value) in table.iter() {
+        if key.strip_prefix(PREFIX).is_some_and(|id| !is_purging(id))
+            && let Ok(old) = envelope::decode::<TrashRecord>(value, TrashRecord::VERSION)
+        {
+            names.push(old.name.clone());
+            let kept = TrashRecord { expires_ns: Timestamp::MAX, ..old };
+            changed.insert(key.clone(), envelope::encode(TrashRecord::VERSION, &kept));
+        } else if let Some(path) = key.strip_prefix(directories::PREFIX).filter(|path| Trashed::parse(path).is_some())
+            && let Ok(old) = envelope::decode::<Owned>(value, Owned::VERSION)
+        {
+            names.push(path.to_owned());
+            changed.insert(key.clone(), envelope::encode(Owned::VERSION, &Owned { is_recovered: true, ..old }));
+        }
+    }
+    table.extend(changed);
+    names
 }
 
 /// Sweeps if a volume is overdue. Returns either the time left until the first expiry or, after a sweep, the next

@@ -188,7 +188,7 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
         None if snapshots.iter().any(|snapshot| protected.contains(snapshot)) => TrashState::Protected,
         None => TrashState::Kept,
     };
-    let expires_at = entry.record.as_ref().map(|stored| stored.value.expires_ns);
+    let expires_at = entry.record.as_ref().map(|stored| stored.value.expires_ns).filter(|end| *end != Timestamp::MAX);
     Ok(TrashedVolume {
         id: id.0,
         name: entry.name().to_owned(),

@@ -12,6 +12,7 @@ mod roles;
 pub use cairn_records::volumes::{check_outside_trash as check_outside, is_in_trash as holds};
 pub use cairn_wire::mds::safeguards::{RETENTION_SECONDS_MAX, TRASH_DEFAULT, TRASH_RETENTION};
 pub use claims::{TrashedClaim, list_claims, purge_claim};
+pub(crate) use expiry::end_expiry;
 pub use expiry::run_expiry;
 pub(crate) use listing::name_in_refusal;
 pub use listing::{Entry, TrashState, TrashedVolume, describe, find, list};
@@ -32,13 +33,14 @@ use cairn_wire::mds::{MdsError, MdsRequest, Severity, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const PREFIX: &str = "trash/";
+pub(crate) const PREFIX: &str = "trash/";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TrashRecord {
     /// The name that the volume had.
     name: String,
     deleted_ns: Timestamp,
+    /// [`Timestamp::MAX`] for never.
     expires_ns: Timestamp,
     /// The role of a replica. While it is here, the bridge does not know the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]

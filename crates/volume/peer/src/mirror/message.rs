@@ -21,6 +21,9 @@ pub struct MirrorRequest {
     /// With [`Action::Revoke`]: the sender is a recovered primary, and asks for [`MirrorReply::Rejoined`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rejoins: bool,
+    /// With [`Action::Inspect`]: a primary that has no sector size yet takes this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<String>,
 }
 
 /// Addresses requests to the other side of a mirror.
@@ -40,7 +43,7 @@ impl PairRequests for Pair {
         let global_id = self.global_id.clone();
         let pair = self.id.clone();
         let generation = self.side.generation;
-        Request::Mirror(MirrorRequest { global_id, pair, generation, action, with, rejoins: false })
+        Request::Mirror(MirrorRequest { global_id, pair, generation, action, with, rejoins: false, sector_size: None })
     }
 }
 
@@ -106,6 +109,9 @@ pub enum MirrorReply {
         /// Of a secondary with a complete first copy: its size in bytes.
         #[serde(default)]
         size: Option<u64>,
+        /// Its sector size, if it has one.
+        #[serde(default)]
+        sector_size: Option<String>,
     },
     /// The secondary has moved to this generation, in which its recovered primary goes on.
     Rejoined(u64),

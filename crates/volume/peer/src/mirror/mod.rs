@@ -3,4 +3,5 @@
 pub mod checksums;
 pub mod message;
 pub mod records;
+pub mod sectors;
 pub mod storage;

@@ -90,6 +90,12 @@ pub struct VolumeState {
     pub source_generation: Option<u64>,
     /// In the reply to `Inspect`: it is the replica of a third cluster.
     pub has_other_source: bool,
+    /// In the reply to `Prepare`: the global ids of the other replicas of its group that await the caller's points.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mates: Vec<String>,
+    /// In the reply to `Prepare`: after a planned failover, the caller's rule would select no new volume there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_rule: bool,
 }
 
 /// Where a name leads in one cluster.

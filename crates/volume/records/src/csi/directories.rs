@@ -16,6 +16,9 @@ pub struct Owned {
     /// Its claim is deleted, so its files may be gone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleted: bool,
+    /// It was in the trash of a backup of the metadata, and may have been restored since. It does not expire.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_recovered: bool,
 }
 
 impl Record for Owned {}

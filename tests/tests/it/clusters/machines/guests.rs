@@ -135,7 +135,7 @@ fn a_libvirt_guest_writes_in_the_peer_within_a_minute_of_the_loss_of_its_site() 
         b.wait_for_mirror("primary", "in-sync", true);
         b.wait_for_copy();
         assert_eq!(here.done("domstate web"), "shut off");
-        b.done("replication switchover root");
+        b.done("replication failback root");
         assert_eq!(there.done("domstate web"), "shut off");
         here.assert_goes_on("web");
         assert_eq!(counters(a, "root")[1], 3);

@@ -69,7 +69,7 @@ fn assert_stays_secondary(site: &Site<'_>) {
 
 #[test]
 #[ignore = "soak"]
-fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_split() {
+fn a_machine_switches_over_whole_under_its_present_names_and_is_split_only_on_request() {
     let sites = Sites::start(2);
     let a = sites.site(1);
     let b = sites.site(2);
@@ -79,10 +79,13 @@ fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_
     assert_eq!((outcome.code, outcome.stderr.as_str()), (0, ""));
     assert_eq!(b.of_mirrors("role"), ["primary"; 2]);
     for (name, roles) in [("root", ["secondary", "primary"]), ("data", ["primary"; 2])] {
-        b.done(&format!("replication switchover {name}"));
+        b.done(&format!("replication failback {name} --alone"));
         assert_eq!(a.of_mirrors("role"), roles);
     }
-    a.done("replication switchover root data");
+    for disk in ["root", "data"] {
+        a.done(&format!("replication switchover {disk} --to quickstart2"));
+        assert_eq!(b.of_mirrors("role"), ["primary"; 2]);
+    }
 
     b.done("volume rename data retired");
     b.done("volume rename root data");
@@ -90,8 +93,9 @@ fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_
     b.done("volume create swap 1M --tag vm=web");
     poll("the names follow", HANGS, || (a.of_mirrors("volume") == ["data", "retired"]).then_some(()));
     poll("the tags follow", HANGS, || (a.of_mirrors("group") == ["web", "old"]).then_some(()));
-    b.api().post("/mirrors/data/switchover?alone=false&partial=false", json!({})).expect(409);
-    let outcome = a.run("replication switchover --vm web");
+    b.api().post("/mirrors/data/switchover?to=quickstart", json!({})).expect(409);
+    a.refused("replication failback --vm web", "stay behind: swap");
+    let outcome = a.run("replication failback --vm web --yes");
     assert!(outcome.code == 0 && outcome.stderr.contains("stay behind: swap (not mirrored"), "{}", outcome.stderr);
     assert_eq!(a.of_mirrors("role"), ["primary", "secondary"]);
     a.assert_content("data", &root);
@@ -157,7 +161,7 @@ fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_
     there.write(&mut root, 0..MIB);
     let servers = Paused::new(&b, "cs");
     a.wait_for_all("state", "stalled");
-    let command = "replication switchover --vm web";
+    let command = "replication failback --vm web";
     poll("explain names a command", HANGS, || a.run("explain").text().contains(command).then_some(()));
     a.done(command);
     a.assert_content("root", &root);

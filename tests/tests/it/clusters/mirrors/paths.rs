@@ -66,6 +66,27 @@ fn mirror(site: &Site<'_>, volume: &str) {
 
 #[test]
 #[ignore = "soak"]
+fn the_first_export_on_either_side_decides_the_sector_size_of_both() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    let b = sites.site(2);
+    for site in [&a, &b] {
+        site.done("iscsi create -n vm");
+        site.done(&format!("nvme create {NQN}"));
+    }
+    for (volume, first, second) in [("one", &b, &a), ("two", &a, &b)] {
+        mirror(&a, volume);
+        first.done(&format!("iscsi lun-add -t vm --volume {volume} --sector-size 4096"));
+        second.refused(&format!("iscsi lun-add -t vm --volume {volume} --sector-size 512"), "4096 in both clusters");
+        assert_eq!(second.json(&format!("nvme ns-add {NQN} {volume}"))["block_size"], 4096);
+    }
+    mirror(&a, "three");
+    a.signal("bridge", libc::SIGTERM);
+    b.refused("iscsi lun-add -t vm --volume three", "must agree to its first sector size");
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_a_switchover() {
     crate::needs!("iscsi-inq", "qemu-io");
     let sites = Sites::start(2);
@@ -83,7 +104,7 @@ fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_
     io(&on_a, "write -P 7 0 1M");
     for (from, to, path, pattern) in [(&a, &b, &on_b, 7), (&b, &a, &on_a, 8)] {
         from.wait_for_mirror("primary", "in-sync", true);
-        from.done("replication switchover vm");
+        from.done(&format!("replication switchover vm --to {}", to.name));
         to.wait_for_mirror("primary", "in-sync", true);
         io(path, &format!("read -P {pattern} 0 1M"));
         io(path, &format!("write -P {} 0 1M", pattern + 1));

@@ -53,7 +53,8 @@ fn a_machine_gets_recovery_points_and_fails_over_while_a_new_disk_has_its_first_
     let before = point();
     poll("the old disk gets a point", HANGS, || (point() != before).then_some(()));
     assert_eq!(a.replication("data", "quickstart2")["point"], Value::Null);
-    let outcome = b.run("replication failover --vm web --force");
+    b.refused("replication failover --vm web --force", "stay behind: data");
+    let outcome = b.run("replication failover --vm web --force --yes");
     assert!(outcome.code == 0 && outcome.stderr.contains("stays behind: data"), "{}", outcome.text());
     b.assert_content("root", &root);
 }

@@ -1,12 +1,12 @@
 //! The parts of `cairn replication` that concern synchronous replication.
 
-use super::replication::describe_transfer;
+use super::replication::{confirm_split, describe_transfer};
 use super::{or_dash, print_notes, with_site};
 use crate::context::Context;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::units::{format_seconds, format_time};
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use cairn_bridge::mirror::{self, Mirror, Switch, VerifyMirror};
 use cairn_types::{Timestamp, format_size};
 
@@ -56,17 +56,16 @@ pub(super) fn named(context: &Context, volumes: &[String], machines: &[String]) 
     if are_mirrored { with_machines(context, volumes, machines) } else { Ok(None) }
 }
 
-/// A switchover or a forced failover. Before it splits a machine it warns, and on a terminal it asks.
+/// A switchover or a forced failover. It splits a machine only if the user agrees.
 pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<Report> {
     let unknown = || cairn_admin::Error::NotFound("no mirrored volume has that tag vm".to_owned());
     let switch = Switch { volumes: with_machines(context, &switch.volumes, machines)?.ok_or_else(unknown)?, ..switch };
     let plan = with_site(context, async |site| switch.plan(site).await)?;
     plan.cautions().iter().for_each(|caution| eprintln!("warning: {}", escape(caution)));
-    if let Some(warning) = plan.warning() {
-        eprintln!("warning: {}", escape(&warning));
-        if !yes && crate::confirm::ask("Continue?")? == Some(false) {
-            bail!("nothing was changed");
-        }
+    match plan.split().map(|split| split.finding()) {
+        Some(left) if yes => eprintln!("warning: {}", escape(&left)),
+        Some(left) => confirm_split(&left)?,
+        None => {}
     }
     Ok(changed(with_site(context, async |site| plan.run(site).await)?))
 }

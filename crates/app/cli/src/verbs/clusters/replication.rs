@@ -8,7 +8,7 @@ use crate::report::Report;
 use crate::table::print_table;
 use crate::units::{UnitError, format_seconds, format_time, period, rate};
 use anyhow::{Result, anyhow, bail};
-use cairn_bridge::mirror::{self, NewMirror};
+use cairn_bridge::mirror::{self, Destination, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, GroupDetails, GroupDisk, GroupPoint, NewReplication, RecoveryTest, Replication,
     ReplicationRule, ReplicationSubject, Switched, TestClone, TransferProgress,
@@ -93,8 +93,8 @@ pub enum ReplicationCommand {
         /// The volumes.
         #[command(flatten)]
         group: Group,
-        /// In the cluster of the primaries: the peer that takes over, if there are several.
-        #[arg(long, value_name = "CLUSTER", conflicts_with = "force")]
+        /// The cluster that takes over. Without it, volumes that have failed over already are refused.
+        #[arg(long, value_name = "CLUSTER")]
         to: Option<String>,
         /// In the cluster of the replicas: takes over without the primaries, and so without their latest writes.
         #[arg(long)]
@@ -103,13 +103,15 @@ pub enum ReplicationCommand {
         #[arg(long, value_name = "NAME", requires = "force")]
         point: Option<String>,
     },
-    /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost. For a whole
-    /// machine, give --vm.
+    /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost.
     #[command(add = Facts::changes("POST /mirrors/{volume}/switchover").for_operators())]
     Switchover {
         /// The volumes. Their clients in the old primary's cluster lose them.
         #[command(flatten)]
         group: Group,
+        /// The cluster that takes over. Without it, volumes that have failed over already are refused.
+        #[arg(long, value_name = "CLUSTER")]
+        to: Option<String>,
     },
     /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
     #[command(add = Facts::changes("POST /replications/failback").for_operators())]
@@ -183,15 +185,14 @@ pub struct Group {
     /// Leaves out the other volumes with the same tag `vm`.
     #[arg(long)]
     alone: bool,
-    /// Does not ask before it leaves a part of a machine behind.
+    /// Agrees to leave a part of a machine behind.
     #[arg(short, long)]
     yes: bool,
 }
 
 impl Group {
-    fn switch_mirrors(&self, context: &Context, force: bool) -> Result<Report> {
-        // A second switchover goes back, so a script that names each disk in turn must move only that one.
-        let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone || !force, force };
+    fn switch_mirrors(&self, context: &Context, force: bool, to: Destination) -> Result<Report> {
+        let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone, force, to };
         mirrors::switch(context, switch, &self.vm, self.yes)
     }
 
@@ -200,6 +201,10 @@ impl Group {
         for vm in &self.vm {
             let mut found = replication::list(site.store()).await?;
             found.retain(|it| it.group.as_ref() == Some(vm));
+            // A stopped replica has left its machine.
+            if found.iter().any(|it| it.state != "stopped") {
+                found.retain(|it| it.state != "stopped");
+            }
             if found.is_empty() {
                 return Err(cairn_admin::Error::NotFound(format!("no replicated volume has the tag vm={vm}")));
             }
@@ -211,17 +216,21 @@ impl Group {
 
 pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
     use ReplicationCommand as C;
+    let destination = |to: &Option<String>| to.clone().map_or(Destination::Away, Destination::Cluster);
     match command {
         C::Create(settings) | C::Set(settings) => match settings.mode {
             Mode::Sync => create_mirror(context, settings),
             Mode::Async => create(context, settings),
         },
-        C::Switchover { group } => group.switch_mirrors(context, false),
-        C::Failover { group, force, point, .. } if mirrors::are_all_mirrored(context, &group.volumes, &group.vm)? => {
+        C::Switchover { group, to } => group.switch_mirrors(context, false, destination(to)),
+        C::Failback { group, prepare: false } if mirrors::are_all_mirrored(context, &group.volumes, &group.vm)? => {
+            group.switch_mirrors(context, false, Destination::Home)
+        }
+        C::Failover { group, force, point, to } if mirrors::are_all_mirrored(context, &group.volumes, &group.vm)? => {
             if point.is_some() {
                 return Err(usage("a synchronously replicated volume takes no --point"));
             }
-            group.switch_mirrors(context, *force)
+            group.switch_mirrors(context, *force, destination(to))
         }
         C::Delete { subject: Subject { volume: Some(name), .. }, .. }
             if mirrors::are_mirrored(context, std::slice::from_ref(name))? =>
@@ -260,7 +269,7 @@ pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
             let point = point.clone();
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
-                replication::failover(site, Failover { volumes, alone, to, force, point, whole }).await
+                replication::failover(site, Failover { volumes, alone, to, force, point, whole: Some(whole) }).await
             })
         }),
         C::Failback { group, prepare } => switch(group.yes, |whole| {
@@ -268,23 +277,28 @@ pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
             let prepare = *prepare;
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
-                replication::failback(site, Failback { volumes, alone, prepare, whole }).await
+                replication::failback(site, Failback { volumes, alone, prepare, whole: Some(whole) }).await
             })
         }),
     }
 }
 
-/// Runs a failover or a failback. Before it splits a group it asks on a terminal, and elsewhere it warns.
+/// Runs a failover or a failback. It splits a group only if the user agrees.
 fn switch(yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<Report> {
-    let mut outcome = attempt(!yes && std::io::IsTerminal::is_terminal(&std::io::stdin()));
+    let mut outcome = attempt(!yes);
     if let Some(left) = outcome.as_ref().err().and_then(replication::left_behind) {
-        match crate::confirm::ask(&format!("warning: {left}. Continue?"))? {
-            Some(true) => outcome = attempt(false),
-            Some(false) => bail!("nothing was changed"),
-            None => {}
-        }
+        confirm_split(&left)?;
+        outcome = attempt(false);
     }
     outcome.map(switched)
+}
+
+pub(super) fn confirm_split(left: &str) -> Result<()> {
+    match crate::confirm::ask(&format!("warning: {left}. Continue?"))? {
+        Some(true) => Ok(()),
+        Some(false) => bail!("nothing was changed"),
+        None => bail!("{}; replicate that too, or leave it with --yes", crate::quote::escape(left)),
+    }
 }
 
 fn list_rules(context: &Context) -> Result<Report> {

@@ -73,6 +73,7 @@ fn recover(site: &mut Site, places: &[(VolumeId, u64)], headers: &[FoundHeader])
         redundancy: None,
         block_volumes: Default::default(),
         all_block_volumes: false,
+        sizes: Default::default(),
         removed: Default::default(),
         records: Default::default(),
         wall_ns: Timestamp::from_secs(1 << 32),

@@ -26,7 +26,15 @@ impl Mirrors {
         let global_id = pair.global_id.clone();
         let id = pair.id.clone();
         let action = Action::Revoke(u64::MAX);
-        let request = MirrorRequest { global_id, pair: id, generation, action, with: Vec::new(), rejoins: true };
+        let request = MirrorRequest {
+            global_id,
+            pair: id,
+            generation,
+            action,
+            with: Vec::new(),
+            rejoins: true,
+            sector_size: None,
+        };
         let why = "it is still the primary";
         match site.connect(&site.peer(&pair.peer).await?).await?.call(&Request::Mirror(request)).await? {
             Reply::Mirror(MirrorReply::Rejoined(next)) if next == generation + 2 => site.resume(pair, next, why).await,

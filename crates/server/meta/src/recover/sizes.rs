@@ -1,0 +1,39 @@
+//! The sizes of block volumes. Only the metadata and the headers of layers record them, and not the chunks.
+
+use super::{RecoverError, Recovery};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
+use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
+use std::collections::BTreeSet;
+
+impl Recovery<'_> {
+    /// Gives the volumes of unknown size that which the operator has named, and reports the others.
+    pub(super) fn settle_sizes(&mut self) -> Result<(), RecoverError> {
+        let nameless: BTreeSet<VolumeId> = self.report.nameless.iter().map(|it| it.volume).collect();
+        let changed: BTreeSet<VolumeId> = self.grown.keys().chain(&nameless).copied().collect();
+        let mut given = self.options.sizes.clone();
+        for volume in changed.into_iter().filter(|volume| !self.heads.contains_key(volume)) {
+            let inode = self.inodes.get_mut(&InodeId(volume.0));
+            let Some(inode) = inode.filter(|inode| inode.kind == InodeKind::Volume && !inode.is_hidden()) else {
+                continue;
+            };
+            let name = String::from_utf8_lossy(&inode.text).into_owned();
+            match given.remove(&name).or_else(|| given.remove(&volume.0.to_string())) {
+                Some(size)
+                    if size.is_multiple_of(BLOCK_SIZE_U64)
+                        && (inode.size.max(1)..=LAYERED_SIZE_MAX).contains(&size) =>
+                {
+                    inode.size = size;
+                }
+                Some(_) => return Err(RecoverError::BadSize { name, min: inode.size }),
+                None => {
+                    if nameless.contains(&volume) {
+                        inode.size = inode.size.max(1).next_multiple_of(inode.policy.chunk_size());
+                    }
+                    self.report.unknown_sizes.push((volume, name, inode.size));
+                }
+            }
+        }
+        given.into_keys().next().map_or(Ok(()), |name| Err(RecoverError::SizeNotAsked(name)))
+    }
+}

@@ -1,0 +1,257 @@
+//! What `metadata recover` does to the permissions and the trash of a backup, and how an operator resumes access.
+//!
+//! A permission may have been withdrawn since the backup, so none is in force until it is resumed. Format:
+//! `docs/formats/services.md`.
+
+use crate::access::{tokens, users};
+use crate::{Error, Result, trash};
+use cairn_macros::boxed;
+use cairn_records::{exports, iscsi, nvme, peers};
+use cairn_service::secrets::STOPPED;
+use cairn_service::{Batch, Record, Store, Stored};
+use cairn_wire::envelope;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Keys of the services' table with their values.
+pub type Table = BTreeMap<String, Vec<u8>>;
+
+/// These are short-lived, and are simply made again.
+const DROPPED: [&str; 2] = ["sessions/", "bridge/invitation/"];
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct AnyRecord(Value);
+
+impl Record for AnyRecord {}
+
+#[derive(Clone, Copy, Debug)]
+enum Stop {
+    /// The record moves below [`STOPPED`].
+    SetAside,
+    /// This field of the record becomes false.
+    Clear(&'static str),
+    /// Its reader looks for the key below [`STOPPED`].
+    Mark,
+}
+
+#[derive(Debug)]
+struct Kind {
+    name: &'static str,
+    prefix: &'static str,
+    stop: Stop,
+    /// The key whose revision tells servers that these records have changed.
+    revision_key: Option<&'static str>,
+}
+
+const fn kind(name: &'static str, prefix: &'static str, stop: Stop) -> Kind {
+    Kind { name, prefix, stop, revision_key: None }
+}
+
+static KINDS: [Kind; 10] = [
+    kind("user", users::PREFIX, Stop::SetAside),
+    kind("token", tokens::PREFIX, Stop::SetAside),
+    kind("sso", "sso/", Stop::SetAside),
+    kind("nfs", "nfs/exports/", Stop::SetAside),
+    Kind { revision_key: Some("iscsi/revision"), ..kind("iscsi", iscsi::TARGETS, Stop::Clear("started")) },
+    kind("nvme", nvme::SUBSYSTEMS, Stop::Clear("running")),
+    Kind { revision_key: Some("s3/generation"), ..kind("s3-key", "s3/keys/", Stop::Mark) },
+    // The peer itself stays, because it knows the roles of replicated volumes.
+    kind("member", peers::PEERS, Stop::Clear("is_member")),
+    kind("export", exports::PREFIX, Stop::SetAside),
+    kind("ha-accept", "machines/accepted/", Stop::SetAside),
+];
+
+/// The prefixes of the keys that [`stop_access`] and [`keep_trash`] need.
+pub fn prefixes() -> impl Iterator<Item = &'static str> {
+    let of_trash = [trash::PREFIX, "volume-purge/", cairn_records::csi::directories::PREFIX];
+    KINDS.iter().map(|kind| kind.prefix).chain(DROPPED).chain(of_trash)
+}
+
+/// Ends the expiry of all that is in the trash, and returns its names.
+pub fn keep_trash(table: &mut Table) -> Vec<String> {
+    trash::end_expiry(table)
+}
+
+/// Stops whatever grants access. Returns the number of things that an operator can resume.
+pub fn stop_access(table: &mut Table) -> usize {
+    let mark = envelope::encode(AnyRecord::VERSION, &json!({}));
+    let mut stopped = Table::new();
+    table.retain(|key, value| {
+        let Some(kind) = KINDS.iter().find(|kind| key.starts_with(kind.prefix)) else {
+            return !DROPPED.iter().any(|prefix| key.starts_with(prefix));
+        };
+        let aside = match kind.stop {
+            Stop::SetAside => Some(value.clone()),
+            Stop::Clear(field) => clear(value, field).then(|| mark.clone()),
+            Stop::Mark => Some(mark.clone()),
+        };
+        stopped.extend(aside.map(|aside| (format!("{STOPPED}{key}"), aside)));
+        !matches!(kind.stop, Stop::SetAside)
+    });
+    let count = stopped.len();
+    table.extend(stopped);
+    count
+}
+
+/// Returns true if the field was set.
+fn clear(value: &mut Vec<u8>, field: &str) -> bool {
+    let decoded = envelope::decode::<Value>(value, AnyRecord::VERSION).ok();
+    let Some(mut record) = decoded.filter(|record| record[field] == true) else { return false };
+    record[field] = false.into();
+    *value = envelope::encode(AnyRecord::VERSION, &record);
+    true
+}
+
+/// A permission that a recovery has stopped.
+#[derive(Serialize)]
+pub struct Stopped {
+    /// `KIND:NAME`.
+    pub id: String,
+    /// What it allows, where its name does not say so.
+    pub details: String,
+    #[serde(skip)]
+    kind: &'static Kind,
+    #[serde(skip)]
+    aside: Stored<AnyRecord>,
+    /// The record under the original key.
+    #[serde(skip)]
+    present: Option<Stored<AnyRecord>>,
+}
+
+/// All that is still stopped. What an operator has started, deleted or created again since is left out.
+#[boxed]
+pub async fn stopped(store: &Store) -> Result<Vec<Stopped>> {
+    let peers = store.list::<peers::Peer>(peers::PEERS).await?;
+    let mut all = Vec::new();
+    for kind in &KINDS {
+        let present = store.list::<AnyRecord>(kind.prefix).await?;
+        let mut present = BTreeMap::from_iter(present.into_iter().map(|it| (it.key.clone(), it)));
+        for aside in store.list::<AnyRecord>(&format!("{STOPPED}{}", kind.prefix)).await? {
+            let key = &aside.key[STOPPED.len()..];
+            let present = present.remove(key);
+            let record = match (kind.stop, &present) {
+                (Stop::SetAside, None) => &aside.value.0,
+                (Stop::Clear(field), Some(it)) if it.value.0[field] == false => &it.value.0,
+                (Stop::Mark, Some(it)) => &it.value.0,
+                _ => continue,
+            };
+            let name = key[kind.prefix.len()..].to_owned();
+            let name = peers.iter().fold(name, |name, peer| name.replace(&peer.value.fingerprint, &peer.value.name));
+            let details = details(record, &name);
+            all.push(Stopped { id: format!("{}:{name}", kind.name), details, kind, aside, present });
+        }
+    }
+    Ok(all)
+}
+
+fn details(record: &Value, name: &str) -> String {
+    let shown = ["name", "user", "role", "tag", "issuer", "networks", "read_only"].into_iter();
+    let shown = shown.filter(|field| !record[field].is_null() && record[field] != name);
+    Vec::from_iter(shown.map(|field| format!("{field}={}", record[field]).replace('"', ""))).join(" ")
+}
+
+/// Those that `names` select, each an id or a kind.
+pub fn select(mut all: Vec<Stopped>, names: &[String]) -> Result<Vec<Stopped>> {
+    let selects = |name: &String, it: &Stopped| *name == it.id || name == it.kind.name;
+    if let Some(name) = names.iter().find(|name| !all.iter().any(|it| selects(name, it))) {
+        return Err(Error::NotFound(format!(
+            "nothing that is stopped is named `{name}`; see `cairn metadata stopped`"
+        )));
+    }
+    all.retain(|it| names.iter().any(|name| selects(name, it)));
+    Ok(all)
+}
+
+impl Stopped {
+    fn key(&self) -> &str {
+        &self.aside.key[STOPPED.len()..]
+    }
+
+    fn begin(&self) -> Batch {
+        let revision = self.present.as_ref().map_or(0, |it| it.revision);
+        Batch::new().expect(self.key(), revision).expect(&self.aside.key, self.aside.revision).delete(&self.aside.key)
+    }
+
+    /// Puts the permission in force again.
+    #[boxed]
+    pub async fn resume(&self, store: &Store) -> Result<()> {
+        let mut batch = match (self.kind.stop, &self.present) {
+            (Stop::SetAside, _) => self.begin().put(self.key(), &self.aside.value),
+            (Stop::Clear(field), Some(present)) => {
+                let mut record = present.value.0.clone();
+                record[field] = true.into();
+                self.begin().put(self.key(), &AnyRecord(record))
+            }
+            _ => self.begin(),
+        };
+        if let Some(key) = self.kind.revision_key {
+            batch = batch.put(key, &AnyRecord(json!({})));
+        }
+        Ok(store.commit(batch).await.map(drop)?)
+    }
+
+    /// Leaves it out of force for good.
+    #[boxed]
+    pub async fn discard(&self, store: &Store) -> Result<()> {
+        if matches!(self.kind.stop, Stop::Mark) {
+            return Err(Error::Refused(format!(
+                "{} belongs to an S3 user; delete it with `cairn s3 key delete`",
+                self.id
+            )));
+        }
+        Ok(store.commit(self.begin()).await.map(drop)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(records: Value) -> Table {
+        records.as_object().unwrap().iter().map(|(key, data)| (key.clone(), envelope::encode(1, data))).collect()
+    }
+
+    #[test]
+    fn every_kind_of_permission_is_stopped_and_a_second_recovery_changes_nothing() {
+        let mut found = table(json!({
+            "users/ann": {"role": "admin"}, "sessions/1": {}, "s3/keys/K": {"user": "u"}, "policy/rule/gold": {},
+            "iscsi/targets/on": {"started": true}, "iscsi/targets/off": {"started": false},
+            "bridge/peer/f0": {"is_member": true},
+        }));
+        let expected = table(json!({
+            "stopped/users/ann": {"role": "admin"}, "s3/keys/K": {"user": "u"}, "stopped/s3/keys/K": {},
+            "iscsi/targets/on": {"started": false}, "stopped/iscsi/targets/on": {}, "policy/rule/gold": {},
+            "iscsi/targets/off": {"started": false},
+            "bridge/peer/f0": {"is_member": false}, "stopped/bridge/peer/f0": {},
+        }));
+        assert_eq!(stop_access(&mut found), 4);
+        assert_eq!(found, expected);
+        stop_access(&mut found);
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn what_is_set_aside_stays_a_secret() {
+        let is_secret = |key: &str| cairn_service::secrets::PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+        for kind in KINDS.iter().filter(|kind| matches!(kind.stop, Stop::SetAside)) {
+            assert_eq!(is_secret(kind.prefix), is_secret(&format!("{STOPPED}{}", kind.prefix)), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn the_trash_does_not_expire_unless_a_purge_had_begun() {
+        let record = |name| json!({"name": name, "deleted_ns": 1, "expires_ns": 2});
+        let purge_key = cairn_wire::mds::safeguards::purge_key(cairn_types::VolumeId(8));
+        assert!(prefixes().any(|prefix| purge_key.starts_with(prefix)));
+        let mut found = table(json!({
+            "trash/7": record("db"), "trash/8": record("old"), purge_key: {},
+            "csi/directory//k/.trash-5-pvc": {"request": "", "deleted": true},
+        }));
+        assert_eq!(keep_trash(&mut found), ["/k/.trash-5-pvc", "db"]);
+        let field = |key: &str, field: &str| envelope::decode::<Value>(&found[key], 1).unwrap()[field].clone();
+        assert_eq!([field("trash/7", "expires_ns"), field("trash/8", "expires_ns")], [u64::MAX, 2]);
+        assert_eq!(field("csi/directory//k/.trash-5-pvc", "is_recovered"), true);
+    }
+}
