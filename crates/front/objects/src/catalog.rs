@@ -347,14 +347,23 @@ impl View {
     /// The user who has this access key.
     pub async fn user_of_key(&self, access_key: &str) -> Result<Option<Arc<User>>, Error> {
         match self.get::<KeyOwner>(KEYS, access_key).await? {
-            Some(owner) if !self.is_stopped(access_key).await? => self.user(&owner.user).await,
-            _ => Ok(None),
+            Some(owner) => self.user(&owner.user).await,
+            None => Ok(None),
         }
     }
 
     /// True for a key that a recovery of the metadata has stopped.
-    async fn is_stopped(&self, access_key: &str) -> Result<bool, Error> {
-        let key = format!("{}{KEYS}{access_key}", cairn_service::secrets::STOPPED);
+    pub async fn is_key_stopped(&self, access_key: &str) -> Result<bool, Error> {
+        self.is_stopped(KEYS, access_key).await
+    }
+
+    /// The same for the anonymous access to a bucket.
+    pub async fn is_anonymous_access_stopped(&self, bucket: &Bucket) -> Result<bool, Error> {
+        self.is_stopped(BUCKETS, &bucket.name).await
+    }
+
+    async fn is_stopped(&self, prefix: &str, name: &str) -> Result<bool, Error> {
+        let key = format!("{}{prefix}{name}", cairn_service::secrets::STOPPED);
         if let Some(is_stopped) = self.cached::<bool>(&key) {
             return Ok(*is_stopped);
         }

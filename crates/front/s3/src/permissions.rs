@@ -142,6 +142,9 @@ impl Call {
     /// A bucket, before any check of permissions.
     pub async fn find_bucket(&self, name: &str) -> Result<Arc<Bucket>> {
         let bucket = self.view.bucket(name).await?.ok_or(Error::NoSuchBucket)?;
+        if self.user.is_none() && self.view.is_anonymous_access_stopped(&bucket).await? {
+            return Err(Failure::denied());
+        }
         // An operator may have created the first bucket without a gateway.
         self.objects.create_store().await?;
         Ok(bucket)

@@ -6,7 +6,7 @@
 use crate::access::{tokens, users};
 use crate::{Error, Result, trash};
 use cairn_macros::boxed;
-use cairn_records::{exports, iscsi, nvme, peers};
+use cairn_records::{exports, iscsi, nvme, peers, s3};
 use cairn_service::secrets::STOPPED;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_wire::envelope;
@@ -49,7 +49,7 @@ const fn kind(name: &'static str, prefix: &'static str, stop: Stop) -> Kind {
     Kind { name, prefix, stop, revision_key: None }
 }
 
-static KINDS: [Kind; 10] = [
+static KINDS: [Kind; 11] = [
     kind("user", users::PREFIX, Stop::SetAside),
     kind("token", tokens::PREFIX, Stop::SetAside),
     kind("sso", "sso/", Stop::SetAside),
@@ -57,6 +57,7 @@ static KINDS: [Kind; 10] = [
     Kind { revision_key: Some("iscsi/revision"), ..kind("iscsi", iscsi::TARGETS, Stop::Clear("started")) },
     kind("nvme", nvme::SUBSYSTEMS, Stop::Clear("running")),
     Kind { revision_key: Some("s3/generation"), ..kind("s3-key", "s3/keys/", Stop::Mark) },
+    Kind { revision_key: Some("s3/generation"), ..kind("s3-anonymous", s3::BUCKETS, Stop::Mark) },
     // The peer itself stays, because it knows the roles of replicated volumes.
     kind("member", peers::PEERS, Stop::Clear("is_member")),
     kind("export", exports::PREFIX, Stop::SetAside),
@@ -197,7 +198,7 @@ impl Stopped {
     pub async fn discard(&self, store: &Store) -> Result<()> {
         if matches!(self.kind.stop, Stop::Mark) {
             return Err(Error::Refused(format!(
-                "{} belongs to an S3 user; delete it with `cairn s3 key delete`",
+                "{} is set elsewhere; delete the key, or block the public access to the bucket and resume it",
                 self.id
             )));
         }

@@ -12,7 +12,7 @@ import { None, Status, type Tone } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { POLLED, PeerField, Transfer, WhenNs, parseInterval, usePeerField, withNotes } from "./shared";
+import { POLLED, PeerField, Transfer, WhenNs, parseInterval, useDirection, usePeerField, withNotes } from "./shared";
 
 type Row = Schemas["Mirror"];
 
@@ -134,26 +134,30 @@ function Create() {
 export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group" | "peer" | "role" | "state"> }) {
   const force = useField(false);
   const partial = useField(false);
+  const { leaves, here } = useDirection(row.role);
+  const to = leaves && !force.value ? row.peer : here;
   return (
     <ActionDialog
       title={`Switch over ${row.volume}`}
       submit={force.value ? "Force" : "Switch over"}
       loses={force.value && `What only ${row.peer} has will be missing here. If it still serves, the sides diverge.`}
       confirmWord={force.value ? row.volume : undefined}
+      blocked={!to && "The name of this cluster is not known yet."}
       command={cairn(force.value ? "replication failover" : "replication switchover", row.group ? [] : [row.volume], {
         vm: row.group ?? undefined,
+        to,
         force: force.value,
         yes: partial.value,
       })}
       seen={force.value && seenAt("/mirrors", row, "volume_id", "peer", "role")}
       run={async (headers) => {
         const route = force.value ? "/mirrors/{volume}/force" : "/mirrors/{volume}/switchover";
-        const params = { ...path(row).params, query: { alone: false, partial: partial.value } };
+        const params = { ...path(row).params, query: { to, partial: partial.value } };
         const { role, warnings = [] } = await call(api.POST(route, { params, headers }));
         return withWarnings(`This cluster has the ${role} of ${row.volume}.`, { warnings });
       }}
     >
-      <p>The secondary becomes the primary. Clients of the old primary lose the volume.</p>
+      <p>The volume becomes writable in {to}. Clients of the old primary lose it.</p>
       {row.group && <p>All mirrored disks of the machine {row.group} move together.</p>}
       {row.group && <Checkbox label="Go on even if another disk of the machine stays behind" {...partial} />}
       {row.state !== "in-sync" && (

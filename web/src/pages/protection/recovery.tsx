@@ -6,8 +6,9 @@ import { cairn } from "../../lib/command";
 import { dateTime } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
 import { type Bound, Checkbox, SelectField, TextField, useField } from "../../ui/fields";
+import { useDirection } from "./shared";
 
-type Row = Pick<Schemas["Replication"], "volume" | "volume_id" | "group" | "role" | "peer" | "point_ns">;
+type Row = Pick<Schemas["Replication"], "volume" | "volume_id" | "group" | "role" | "peer" | "state" | "point_ns">;
 type Point = Schemas["GroupPoint"];
 
 function Split({ row, ...field }: { row: Row } & Bound<boolean>) {
@@ -64,7 +65,8 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
   const peer = useField(row.peer);
   const choice = useField("");
   const force = useField(false);
-  const to = row.role === "primary" ? peer.value : undefined;
+  const { leaves, here } = useDirection(row.role);
+  const to = leaves ? peer.value : here;
   const point = force.value ? points.find(({ name }) => name === choice.value) : undefined;
   const taken = (point ?? points[0] ?? row).point_ns;
   const since = taken ? dateTime(taken / 1e9) : "the newest recovery point";
@@ -72,6 +74,7 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
     <ActionDialog
       title={`Fail over ${row.group ?? row.volume}`}
       submit="Fail over"
+      blocked={!to && "The name of this cluster is not known yet."}
       loses={force.value && `What was written in ${row.peer} after ${since} will be missing here.`}
       confirmWord={force.value ? (row.group ?? row.volume) : undefined}
       command={cairn("replication failover", [row.volume], {
@@ -92,11 +95,11 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
         return outcome(await call(api.POST("/replications/failover", { body, headers })));
       }}
     >
-      <p>The replica becomes writable, and the primary becomes its replica. Stop the clients of the volume first.</p>
+      <p>The volume becomes writable in {to}, and its primary becomes a replica. Stop its clients first.</p>
       <Group row={row} />
       {row.role === "replica" && <Checkbox label={`Force it, because ${row.peer} is lost`} {...force} />}
       {force.value && <PointField points={points} {...choice} />}
-      {to && peers.length > 1 && <SelectField label="Peer that takes over" options={peers} {...peer} />}
+      {leaves && peers.length > 1 && <SelectField label="Peer that takes over" options={peers} {...peer} />}
       <Split row={row} {...partial} />
     </ActionDialog>
   );
@@ -117,7 +120,9 @@ export function Failback({ row }: { row: Row }) {
     >
       <p>The volume returns to the cluster that it came from. A snapshot keeps what only that cluster had.</p>
       <Group row={row} />
-      <Checkbox label="Only let the original volume catch up, and do not switch yet" {...prepare} />
+      {row.state === "diverged" && (
+        <Checkbox label="Only let the original volume catch up, and do not switch yet" {...prepare} />
+      )}
       <Split row={row} {...partial} />
     </ActionDialog>
   );

@@ -1,8 +1,9 @@
 // What the pages for policies, replication and peers share.
 
 import { useQuery } from "@tanstack/react-query";
+import { useState } from "react";
 import { type Schemas, api, everything, live } from "../../api/client";
-import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { GAUGE_PERIOD_MS, useCluster } from "../../api/queries";
 import { bytes, duration } from "../../lib/format";
 import { When } from "../../ui/display";
 import { type Bound, SelectField, useField } from "../../ui/fields";
@@ -10,6 +11,12 @@ import { Tabs } from "../../ui/layout";
 
 /** These lists change without an event. */
 export const POLLED = { refetchInterval: GAUGE_PERIOD_MS };
+
+/** Where a dialog moves a volume. That is fixed when it opens, so a second attempt cannot move the volume back. */
+export function useDirection(role: string) {
+  const [leaves] = useState(role === "primary");
+  return { leaves, here: useCluster().data?.name };
+}
 
 const UNITS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 };
 

@@ -34,6 +34,9 @@ impl Sender {
         if key.expires_ms.is_some_and(|end| end <= now_ms()) {
             return Err(fail!(InvalidAccessKeyId, "the access key has expired"));
         }
+        if view.is_key_stopped(access_key).await? {
+            return Err(fail!(InvalidAccessKeyId, "the access key is stopped since a recovery of the cluster"));
+        }
         let limits = key.policy.as_deref().map(Policy::parse_for_key).transpose();
         let secret = key.secret_key.clone();
         let limits = limits.map_err(|error| fail!(InternalError, "the policy of the key is unreadable: {error}"))?;
