@@ -178,6 +178,7 @@ def removals(site: Site) -> None:
     reaches(host, 1025, "active")
     host.run("cairn cs delete 1025")
     await_drain = printed(host, "--wait", "1025")
+    follow(host, printed(host, "metadata stopped", "recovery-hold"))
     follow(host, printed(host, "config set", "recovery-hold"))
     follow(host, await_drain)
     assert "dropped" in follow(host, "cairn explain 1025")
@@ -228,9 +229,14 @@ def peers(site: Site) -> None:
     follow(host, printed(host, "failback --alone", "machine-split"))
     for it in (host, peer):
         ends(it, "machine-split")
-    follow(host, "cairn replication switchover --vm web --yes")
+    host.run("cairn replication switchover log --alone")
     follow(peer, printed(peer, "failback --alone", "machine-split"))
     ends(host, "machine-split")
+    host.run("cairn volume set log tag.vm=db")
+    for subject in ("log", "--vm db"):
+        follow(host, f"cairn replication switchover {subject}")
+        follow(host, f"cairn replication failback {subject}")
+    host.run("cairn volume set log tag.vm=web")
 
     host.run("cairn volume create solo 1M && cairn replication create solo --to stor3 && cairn replication sync solo")
     peer.run("cairn replication failover solo --force")

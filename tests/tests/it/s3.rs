@@ -10,6 +10,7 @@ mod http;
 mod inputs;
 mod management;
 mod objects;
+mod recovery;
 mod sample;
 mod secrets;
 mod sharing;

@@ -1,0 +1,64 @@
+//! A recovery of the metadata puts no old permission and no old deletion in force.
+
+use super::*;
+use crate::file_layers::done;
+
+#[test]
+#[ignore = "soak"]
+fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
+    let mut cluster = Cluster::start(HANGS);
+    let ann = S3::first(&mut cluster);
+    ann.put("/web", b"").ok();
+    ann.allow_public("web");
+    ann.send("PUT", "/web?acl", &[("x-amz-acl", "public-read")], b"").ok();
+    ann.put("/web/index", b"text").ok();
+    ann.anonymous().get("/web").ok();
+    let backup = cluster.beside("metadata").display().to_string();
+    for line in [
+        "token create old --role admin",
+        "token create kept --role viewer",
+        "iscsi create -n lun",
+        "iscsi start -t lun",
+        "nvme create ns --start",
+        "nfs export create /",
+        "volume create orders 1M",
+        "volume delete orders --keep-for 1h",
+        &format!("metadata backup {backup}"),
+    ] {
+        done(&cluster, line);
+    }
+    cluster.kill_everything();
+    let dir = cluster.dir().display().to_string();
+    let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
+    (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
+    let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
+    let port = &state["mds_ports"][0];
+    done(&cluster, &format!("metadata recover -r {dir}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}"));
+    ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
+    cluster.stat();
+    let ann = ann.start(&mut cluster, "s3", &[]);
+
+    let list = |line: &str| cluster.json(&Vec::from_iter(line.split(' '))).expect(line);
+    let trashed = list("volume trash")[0].clone();
+    assert!(trashed["name"] == "orders" && trashed["expires_ns"].is_null(), "{trashed}");
+    ann.get("/web/index").fails(403, "InvalidAccessKeyId");
+    ann.anonymous().get("/web").fails(403, "AccessDenied");
+    assert!(list("token list")[0].is_null() && list("nfs export list")[0].is_null());
+    assert_eq!(list("nvme list")[0]["running"], false);
+    assert!(done(&cluster, "iscsi list").contains("stopped"));
+
+    let stopped = list("metadata stopped");
+    let is_old = |it: &&Value| it["details"].as_str().is_some_and(|it| it.contains("name=old"));
+    let old = stopped.as_array().and_then(|all| all.iter().find(is_old)).expect("the old token");
+    done(&cluster, &format!("metadata discard {}", old["id"].as_str().expect("an id")));
+    done(&cluster, "metadata resume s3-key");
+    assert_eq!(ann.get("/web/index").ok().text(), "text");
+    ann.anonymous().get("/web").fails(403, "AccessDenied");
+    done(&cluster, "metadata resume --all");
+    ann.anonymous().get("/web").ok();
+    let tokens = done(&cluster, "token list");
+    assert!(tokens.contains("kept") && !tokens.contains("old"), "{tokens}");
+    assert!(list("metadata stopped")[0].is_null() && list("nfs export list")[0]["path"] == "/");
+    assert!(list("nvme list")[0]["running"] == true && !done(&cluster, "iscsi list").contains("stopped"));
+}
