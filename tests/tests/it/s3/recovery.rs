@@ -1,7 +1,11 @@
 //! A recovery of the metadata puts no old permission and no old deletion in force.
 
 use super::*;
-use crate::file_layers::done;
+
+#[track_caller]
+fn done(cluster: &Cluster, line: &str) -> String {
+    cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line)
+}
 
 #[test]
 #[ignore = "soak"]
