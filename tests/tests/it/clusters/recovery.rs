@@ -64,7 +64,7 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     a.refused("replication sync root", "writable in cluster quickstart2 too");
     assert_eq!(a.replication("root", B)["state"], "diverged");
     drop(disk);
-    a.refused("volume export root -", "has taken the volume over by force");
+    a.assert_locked("root");
     a.refused("snapshot create data mine", "is locked");
     a.refused(&format!("replication failover root --to {A}"), "has taken the volume over by force");
     a.refused("replication failback root", "is in use in cluster quickstart2");
@@ -130,7 +130,8 @@ fn an_old_primary_stays_locked_until_it_is_forced_or_its_replication_ends() {
     a.done(&format!("replication create db --to {B} --every 1h"));
     a.done("replication sync db");
     let wait_for_lock = |site: &super::Site<'_>| {
-        poll("it is locked", HANGS, || site.run("volume export db -").stderr.contains("over by force").then_some(()));
+        poll("it is locked", HANGS, || site.done("get-event").contains("takes no new client").then_some(()));
+        site.assert_locked("db");
     };
     b.done("replication failover db --force");
     wait_for_lock(&a);

@@ -78,7 +78,7 @@ fn the_first_export_on_either_side_decides_the_sector_size_of_both() {
         mirror(&a, volume);
         first.done(&format!("iscsi lun-add -t vm --volume {volume} --sector-size 4096"));
         second.refused(&format!("iscsi lun-add -t vm --volume {volume} --sector-size 512"), "4096 in both clusters");
-        assert_eq!(second.json(&format!("nvme ns-add {NQN} {volume}"))["block_size"], 4096);
+        assert_eq!(second.json(&format!("nvme ns-add {NQN} {volume}"))["namespaces"][0]["block_size"], 4096);
     }
     mirror(&a, "three");
     a.signal("bridge", libc::SIGTERM);
