@@ -241,12 +241,13 @@ fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
     // A forced failover takes the machine, but sends nothing that this side had, and no other machine.
     b.done("volume create private 1M --tag vm=web");
     assert!(b.run("replication failover root --force").stderr.contains("new machines with the tag vm"));
+    assert_split(&a, "failback", json!({"volumes": ["root"]}), "1 other volume");
     b.done("volume create other 1M --tag vm=db");
     b.done("volume create added 1M --tag vm=web");
     a.done("replication failback root --prepare");
     b.done("replication sync root");
     assert_eq!(b.column("replication list", "volume"), ["added", "root"]);
-    assert_split(&a, "failback", json!({"volumes": ["root"]}), "2 other volumes");
+    a.refused("replication failback root", "only a member may start");
     b.done(&format!("replication create --tag vm --to {A}"));
     assert_eq!(b.column("replication failback root", "volume"), ["root", "private", "added"]);
     a.done("replication failover root");

@@ -156,7 +156,7 @@ impl Bridge {
                 return Err(not_shared());
             }
             if !peer.is_member && tracked.home.as_ref() != Some(&peer.fingerprint) {
-                let how = "run `cairn replication failover` there, or --force it here";
+                let how = "run this command there, or force a failover here";
                 return Err(Error::Forbidden(format!("only a member may start a planned failover from afar; {how}")));
             }
             group.push(tracked);
