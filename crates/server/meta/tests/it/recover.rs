@@ -861,7 +861,7 @@ fn a_new_or_grown_block_volume_gets_the_size_that_is_named_or_is_reported() {
     let backup = state(&mut world);
     assert!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.is_empty());
 
-    servers[0].copies.push(copy(6, volume, 1, 1));
+    servers[0].copies.push(copy(1 << 40, volume, 1, 1));
     assert_eq!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.len(), 1);
     for name in ["17", "recovered-17"] {
         let (world, report) = must(&sized(name, 1 << 40), &servers, Some(backup.clone()));
