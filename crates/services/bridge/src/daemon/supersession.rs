@@ -1,4 +1,4 @@
-//! Locks a primary that knows that a peer has taken it over, so that no new client adds to the writes that are given up.
+//! Locks a primary that knows that a peer has taken it over, so that no new client writes to it.
 
 use super::Bridge;
 use crate::net::message::VolumeState;

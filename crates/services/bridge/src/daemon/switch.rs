@@ -117,8 +117,8 @@ impl Bridge {
         }
         if let Some(tag) = round.members.iter().filter(|it| it.1.remote.refuses_rule).find_map(|it| it.0.origin.tag()) {
             return Err(Error::Refused(format!(
-                "cluster {} has not agreed to the rule for the tag {tag}, so new volumes there would not be replicated; \
-                 run {} there first",
+                "cluster {} has not agreed to the rule for the tag {tag}, so new volumes there would not be \
+                 replicated; run {} there first",
                 peer.name,
                 agreement(&tag, &self.site.name().await?)
             )));

@@ -180,7 +180,7 @@ pub(crate) struct Rule {
     /// Of a rule that a failover has brought here: the highest id of a volume at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reversed_after: Option<u64>,
-    /// Of such a rule for a plain peer: an operator of this cluster has taken its machines, so it selects their new disks.
+    /// Of such a rule for a plain peer: an operator here has taken its machines, so it selects their new disks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_new_disks: bool,
 }

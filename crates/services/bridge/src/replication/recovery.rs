@@ -203,8 +203,8 @@ pub(crate) fn refuse_to_split(left: &[String]) -> Result<()> {
 /// Refuses a switch without a destination, which may be the repetition of one that has succeeded.
 pub(crate) fn failed_over_already(subject: &str, primary: &str) -> Error {
     Error::Refused(format!(
-        "{subject} has failed over to cluster {primary} already; `cairn replication failback` returns it, and --to names \
-         any destination"
+        "{subject} has failed over to cluster {primary} already; `cairn replication failback` returns it, and --to \
+         names any destination"
     ))
 }
 

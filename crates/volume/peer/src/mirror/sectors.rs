@@ -62,5 +62,6 @@ async fn ask(site: &Site, pair: &Pair, proposal: Option<&str>) -> Result<Option<
     }
     let reply = async { site.connect(&site.peer(&pair.peer).await?).await?.call(&request).await };
     let reply = timeout(ANSWER_TIME_MAX, reply).await.map_err(|_| unavailable("it did not answer"))??;
-    expect_reply!(reply, Reply::Mirror(MirrorReply::Inspected { sector_size, .. }) => sector_size.as_deref().and_then(parse_size))
+    let size = expect_reply!(reply, Reply::Mirror(MirrorReply::Inspected { sector_size, .. }) => sector_size);
+    size.map(|size| size.as_deref().and_then(parse_size))
 }
