@@ -351,6 +351,25 @@ impl View {
             None => Ok(None),
         }
     }
+
+    /// True for a key that a recovery of the metadata has stopped.
+    pub async fn is_key_stopped(&self, access_key: &str) -> Result<bool, Error> {
+        self.is_stopped(KEYS, access_key).await
+    }
+
+    /// The same for the anonymous access to a bucket.
+    pub async fn is_anonymous_access_stopped(&self, bucket: &Bucket) -> Result<bool, Error> {
+        self.is_stopped(BUCKETS, &bucket.name).await
+    }
+
+    async fn is_stopped(&self, prefix: &str, name: &str) -> Result<bool, Error> {
+        let key = format!("{}{prefix}{name}", cairn_service::secrets::STOPPED);
+        if let Some(is_stopped) = self.cached::<bool>(&key) {
+            return Ok(*is_stopped);
+        }
+        let is_stopped = self.store.get::<cairn_records::locks::Mark>(&key).await?.is_some();
+        Ok(*self.remember(key, is_stopped))
+    }
 }
 
 /// The records of the store. Every method fails as those of [`Store`] do.

@@ -1,6 +1,5 @@
 //! The configuration parameters of the cluster.
 
-use crate::destruction::Consent;
 use crate::{Error, Result, events};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
@@ -48,9 +47,10 @@ pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
     Ok(values(client).await?.into_iter().filter_map(describe).collect())
 }
 
-/// As [`set`], for an operator, who must confirm that the audit log loses events.
+/// What the audit log would lose with these parameters.
 #[boxed]
-pub async fn change(client: &LocalClient, pairs: Vec<(String, String)>, consent: Consent) -> Result<()> {
+pub async fn losses(client: &LocalClient, pairs: &[(String, String)]) -> Result<Vec<String>> {
+    let mut losses = Vec::new();
     for (key, value) in pairs.iter().filter(|(key, _)| key.starts_with("mds.audit.")) {
         let old = list(client).await?.into_iter().find(|old| old.key == key);
         let lower = value.parse().ok().filter(|value| old.is_some_and(|old| (old.min..old.value).contains(value)));
@@ -61,9 +61,9 @@ pub async fn change(client: &LocalClient, pairs: Vec<(String, String)>, consent:
             "mds.audit.kept" => events::newest_number(client).await? - oldest.number,
             _ => cairn_env_real::clock::wall().saturating_since(Timestamp::from_nanos(oldest.wall_ns)).as_secs(),
         };
-        consent.check(format!("{key}={value}"), (reach > limit).then(|| "the oldest audit events".to_owned()))?;
+        losses.extend((reach > limit).then(|| format!("the audit events beyond {key}={value}")));
     }
-    set(client, pairs).await
+    Ok(losses)
 }
 
 /// Sets all of the parameters, or none if one of them is invalid.

@@ -33,7 +33,7 @@ pub enum ConfigCommand {
         /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
         #[arg(required = true)]
         pairs: Vec<String>,
-        /// Confirms the deletion of the audit events beyond a lower limit.
+        /// Confirms what the release of `mds.recovery.hold`, or a lower limit of the audit log, deletes.
         #[arg(short, long)]
         yes: bool,
     },
@@ -65,10 +65,10 @@ fn set(context: &Context, words: &[String], yes: bool) -> Result<()> {
     cairn_command::lists::refuse_repeats(words)?;
     let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
     crate::confirm::with_consent(yes, |consent| {
-        context.block_on(async |client| {
-            cairn_admin::config::change(&client, pairs.clone(), consent).await?;
+        context.with_local(async |local| {
+            cairn_mgmt::hold::set_parameters(local, pairs.clone(), consent).await?;
             if affects_placement {
-                placement::warn_if_unmet(&client, InodeId::ROOT).await;
+                placement::warn_if_unmet(&local.client, InodeId::ROOT).await;
             }
             Ok(())
         })

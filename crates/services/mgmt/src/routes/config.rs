@@ -39,6 +39,6 @@ async fn update_config(
     Json(update): Json<ConfigUpdate>,
 ) -> ApiResult<Json<Page<Parameter>>> {
     let pairs = update.values.into_iter().map(|(key, value)| (key, value.to_string())).collect();
-    app.run(async move |local| config::change(&local.client, pairs, consent).await).await?;
+    app.run(async move |local| crate::hold::set_parameters(&local, pairs, consent).await).await?;
     current(&app, &PageQuery::default()).await
 }
