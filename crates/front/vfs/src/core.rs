@@ -9,11 +9,9 @@ use crate::context::Context;
 use crate::convert::TTL_SHARED;
 use crate::file::attr_updates::DirtyFiles;
 use crate::file::blocks::BlockCounter;
-use crate::file::eof::EofGuard;
 use crate::file::handles::HandleTable;
 use crate::file::io::FileIo;
 use crate::file::leases::Leases;
-use crate::file::out_of_space::SpaceWaiters;
 use crate::file::table::{File, FileTable};
 use crate::kernel::interrupts::Waits;
 use crate::kernel::notifier::Notifier;
@@ -23,15 +21,11 @@ use crate::log::Log;
 use crate::metadata::MetadataCalls;
 use crate::ops::attr_cache::AttrCache;
 use crate::ops::dir::Directories;
-use crate::ops::setattr::AttrChanges;
 use crate::ops::stale_lookup::Retries;
-use crate::ops::unlink::Unlinks;
-use crate::ops::write::Writer;
 use crate::ops::xattr::Xattrs;
 use crate::quotas::{QuotaRetries, Quotas};
 use crate::sharing::{Forwarder, GuestPages, LockFileOpens, LockFiles};
 use crate::snapshots::Snapshots;
-use crate::snapshots::gate::Admission;
 use crate::{Errno, quotas, snapshots};
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
@@ -149,12 +143,6 @@ pub struct Core {
     pub retries: Rc<Retries>,
     pub waits: Rc<Waits>,
     pub(crate) directories: Rc<Directories>,
-    pub(crate) admission: Rc<Admission>,
-    pub(crate) space_waiters: Rc<SpaceWaiters>,
-    pub(crate) eof: Rc<EofGuard>,
-    pub(crate) attr_changes: Rc<AttrChanges>,
-    pub(crate) unlinks: Rc<Unlinks>,
-    pub(crate) writer: Rc<Writer>,
     pub(crate) quotas: Quotas,
     // These are last, so that the backend and then the files are dropped after all parts that use them.
     pub(crate) context: Rc<Context>,
@@ -257,8 +245,6 @@ impl Core {
         let dirty = DirtyFiles::new(&context, &files, &kernel_inodes, &mds);
         let forwarder = Forwarder::new(&context, &mds, serve_guest);
         let leases = Leases::new(&context, &files, &notifier, &mds, &dirty, &forwarder, &lock_files, &locked_files);
-        let io = FileIo::new(&context, &kernel_inodes, &snapshots, &dirty, &leases);
-        let blocks = BlockCounter::new(&context, &notifier, &dirty, &io);
         let guest_pages = GuestPages::new(&context, &files, &notifier, &leases);
         let lock_file_opens = LockFileOpens::new(&context, &forwarder, &leases, &lock_files);
         let locks = Locks::new(&context, &files, &handles, &notifier, &leases, &guest_pages, &locked_files);
@@ -267,39 +253,8 @@ impl Core {
         let retries = Retries::new(&context, &files, &mds, &leases, &attrs);
         let waits = Waits::new(&context, &handles, &retries);
         let directories = Directories::new(&context, &mds, &attrs, &root);
-        let admission = Admission::new(&context, &files, &snapshots, &leases, &io);
-        let space_waiters = SpaceWaiters::new(&context, &files, &waits, &admission);
-        let eof = EofGuard::new(&mds, &leases, &io, &admission, &space_waiters);
-        let attr_changes = AttrChanges::new(
-            &context,
-            &files,
-            &kernel_inodes,
-            &handles,
-            &notifier,
-            &mds,
-            &dirty,
-            &forwarder,
-            &leases,
-            &io,
-            &lock_file_opens,
-            &xattrs,
-            &attrs,
-            &admission,
-            &eof,
-            &lock_files,
-        );
-        let unlinks = Unlinks::new(&context, &files, &quota_retries, &mds, &leases);
-        let writer = Writer::new(
-            &context,
-            &handles,
-            &notifier,
-            &leases,
-            &guest_pages,
-            &space_waiters,
-            &eof,
-            &attr_changes,
-            &lock_files,
-        );
+        let io = FileIo::new(&context, &files, &snapshots, &mds, &dirty, &leases, &waits);
+        let blocks = BlockCounter::new(&context, &notifier, &dirty, &io);
         Self {
             backend,
             log,
@@ -326,12 +281,6 @@ impl Core {
             retries,
             waits,
             directories,
-            admission,
-            space_waiters,
-            eof,
-            attr_changes,
-            unlinks,
-            writer,
             quotas: Quotas::default(),
         }
     }
@@ -353,7 +302,7 @@ impl Core {
         self.retries.check();
         self.waits.check();
         self.directories.check();
-        self.space_waiters.check();
+        self.io.check();
         self.lock_files.check(&self.handles);
         self.quotas.check();
     }
@@ -434,7 +383,7 @@ impl Core {
         self.blocks.count_in_background(now);
         self.guest_pages.expire();
         self.waits.interrupt_killed();
-        self.space_waiters.retry_all();
+        self.io.resume_writes(Ok(()));
         self.leases.expire_opens(now);
         self.leases.expire_idle(now);
         self.locks.expire_cached(now);
@@ -446,7 +395,7 @@ impl Core {
         let backend = Rc::clone(&self.backend);
         let commit = move || backend.commit(InodeId::ROOT, Commit::All, done);
         self.files.begin_close(Box::new(commit));
-        self.space_waiters.fail_all();
+        self.io.resume_writes(Err(Errno::ENOSPC));
         self.retries.end_all();
         let numbers: Vec<u64> = self.handles.all().keys().copied().collect();
         for number in numbers {

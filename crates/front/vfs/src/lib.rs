@@ -3,14 +3,15 @@
 //! [`core::Core`] holds the state of one mount on the client's thread, and [`ops`] has its operations. Start at
 //! [`file::table`], whose invariants F1 to F6 govern the leases of open files.
 //!
-//! The core consists of parts with private state. Each holds only the parts that it uses, and those are below it:
+//! The operations are functions of the core. Those of several steps are `async fn`, which `operation` runs. The core
+//! consists of parts with private state. Each holds only the parts that it uses, and those are below it:
 //!
 //! | Layer | Parts |
 //! |---|---|
-//! | Operations | `Writer`, `AttrChanges`, `Unlinks`, `Directories`, `Locks` |
-//! | What a change waits for | `EofGuard` (truncations), `SpaceWaiters` (free space), `Admission` (snapshots) |
+//! | Content | `FileIo`, `BlockCounter` |
+//! | Directories and locks | `Directories`, `Locks` |
 //! | Callers | `Waits` (killed processes), `Retries` (path walks after `ESTALE`) |
-//! | Content and attributes | `FileIo`, `BlockCounter`, `AttrCache`, `Xattrs`, `GuestPages`, `LockFileOpens` |
+//! | Caches | `AttrCache`, `Xattrs`, `GuestPages`, `LockFileOpens` |
 //! | Leases | `Leases`, `DirtyFiles` |
 //! | The outside | `MetadataCalls`, `Snapshots`, `QuotaRetries`, `Notifier` (the kernel), `Forwarder` (other mounts) |
 //! | Tables | `FileTable`, `HandleTable`, `KernelInodes`, `Context` |
@@ -32,6 +33,7 @@ mod layered;
 pub mod locks;
 pub mod log;
 mod metadata;
+mod operation;
 pub mod ops;
 mod quotas;
 pub mod sharing;
@@ -43,7 +45,7 @@ pub use nix::errno::Errno;
 /// A future that is boxed here, so that the crates that await it do not compile it again.
 pub type BoxedFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// Starts an operation and waits for its completion.
+/// Starts an operation from a task, and waits for its completion.
 ///
 /// # Errors
 /// That of the operation, or `EIO` if the mount ended first.

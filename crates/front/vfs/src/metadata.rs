@@ -5,6 +5,7 @@ use crate::core::Done;
 use crate::file::table::AttrAge;
 use crate::invariants::CHECKED_MAX;
 use crate::kernel::writeback::KernelInodes;
+use crate::operation::callback;
 use crate::snapshots::Snapshots;
 use crate::{Errno, snapshots};
 use cairn_stdx::FixedMap;
@@ -153,6 +154,11 @@ impl MetadataCalls {
     ) {
         let this = Rc::clone(self);
         self.ask(request, move |result| then(result.map_err(|error| this.context.errno_of(&error))));
+    }
+
+    /// As [`Self::ask_errno`], in an operation.
+    pub async fn answer<R: ask::Request<Reply: 'static>>(self: &Rc<Self>, request: R) -> Result<R::Reply, Errno> {
+        callback(|done| self.ask_errno(request, done)).await
     }
 
     /// Makes a call whose reply carries no data.

@@ -5,11 +5,11 @@
 
 use crate::backend::CallDone;
 use crate::context::Context;
-use crate::core::{Core, Done, Stat};
+use crate::core::Core;
 use crate::file::blocks::CLOSE_ROUNDS_MAX;
 use crate::file::table::File;
+use crate::operation::{callback, in_task};
 use crate::{Errno, completion};
-use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::since;
 use cairn_stdx::FixedMap;
@@ -58,21 +58,19 @@ struct Admitted {
     is_checking: Cell<bool>,
 }
 
+/// The bytes of one such write, until it is dropped.
+pub(crate) struct Reservation(Rc<Admitted>, u64);
+
 impl Admitted {
-    /// Counts `bytes` until `done` is called or dropped.
-    fn until<T: 'static>(self: &Rc<Self>, bytes: u64, done: Done<T>) -> Done<T> {
-        struct Reservation(Rc<Admitted>, u64);
-        impl Drop for Reservation {
-            fn drop(&mut self) {
-                self.0.bytes.set(self.0.bytes.get().wrapping_sub(self.1));
-            }
-        }
+    fn reserve(self: &Rc<Self>, bytes: u64) -> Reservation {
         self.bytes.set(self.bytes.get().wrapping_add(bytes));
-        let reservation = Reservation(Rc::clone(self), bytes);
-        Box::new(move |result| {
-            drop(reservation);
-            done(result);
-        })
+        Reservation(Rc::clone(self), bytes)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.0.bytes.set(self.0.bytes.get().wrapping_sub(self.1));
     }
 }
 
@@ -215,85 +213,67 @@ fn split_at_eof(file: &File, range: ByteRange) -> (ByteRange, u64) {
     (ByteRange { offset: start, len: middle - start }, end - middle)
 }
 
-/// Runs `write`, unless filling `range` would exceed a quota.
-pub(crate) fn admit<T: 'static>(
-    core: &Rc<Core>,
-    file: &Rc<File>,
-    range: ByteRange,
-    done: Done<T>,
-    write: impl FnOnce(Done<T>) + 'static,
-) {
+/// Fails if filling `range` would exceed a quota.
+pub(crate) async fn admit(core: &Rc<Core>, file: &Rc<File>, range: ByteRange) -> Result<Option<Reservation>, Errno> {
     let is_counted = file.attributes.is_owned() || file.size() == 0 || file.sharing.is_guest();
     if !is_counted && core.quotas.is_in_use() && core.quotas.allocated_max(file.inode).is_none() {
         // Its lease may be older than its quota.
         core.quotas.set(file.inode, u64::MAX, None);
     }
-    if is_counted || !core.quotas.ceilings.borrow().contains_key(&file.inode) {
-        return admit_counted(core, file, range, done, write);
+    if !is_counted && core.quotas.allocated_max(file.inode).is_some() {
+        // The first report would otherwise count only this write, and free the rest of the file's charge for a while.
+        let stat = callback(|done| core.attrs.getattr(file.inode, done)).await?;
+        file.attributes.learn_allocated(stat.attr.allocated.min(blocks_end(file)));
     }
-    // The first report would otherwise count only this write, and free the rest of the file's charge for a while.
-    let owner = Rc::clone(core);
-    let file = Rc::clone(file);
-    let inode = file.inode;
-    let then = move |stat: Result<Stat, Errno>| match stat {
-        Ok(stat) => {
-            file.attributes.learn_allocated(stat.attr.allocated.min(blocks_end(&file)));
-            admit_counted(&owner, &file, range, done, write);
-        }
-        Err(errno) => done(Err(errno)),
-    };
-    core.attrs.getattr(inode, Box::new(then));
-}
-
-fn admit_counted<T: 'static>(
-    core: &Rc<Core>,
-    file: &Rc<File>,
-    range: ByteRange,
-    done: Done<T>,
-    write: impl FnOnce(Done<T>) + 'static,
-) {
     let (inside, beyond) = split_at_eof(file, range);
     let added_max = beyond + if file.attributes.is_sparse() { inside.len } else { 0 };
     // A write that is forwarded is checked by the holder.
     let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.len > 0 && !file.sharing.is_guest()) else {
-        return write(done);
+        return Ok(None);
     };
-    if core.quotas.allows(file, added_max, core.backend.is_served()) {
-        return write(admitted.until(added_max, done));
+    if !core.quotas.allows(file, added_max, core.backend.is_served()) {
+        let core = Rc::clone(core);
+        let file = Rc::clone(file);
+        let admitted = Rc::clone(&admitted);
+        in_task(async move { check_exactly(&core, &file, range, added_max, &admitted).await }).await?;
     }
-    let core = Rc::clone(core);
-    let file = Rc::clone(file);
-    cairn_env_real::runtime::spawn(async move {
-        while admitted.is_checking.replace(true) {
-            cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
+    Ok(Some(admitted.reserve(added_max)))
+}
+
+/// Waits until no other write to the file is admitted, and checks this one against exact figures.
+async fn check_exactly(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    range: ByteRange,
+    added_max: u64,
+    admitted: &Admitted,
+) -> Result<(), Errno> {
+    while admitted.is_checking.replace(true) {
+        cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
+    }
+    while admitted.bytes.get() > 0 {
+        cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
+    }
+    admitted.is_checking.set(false);
+    let is_below = core.quotas.allows(file, added_max, false);
+    admitted.is_checking.set(true);
+    let mut outcome = tokio::select! {
+        biased;
+        outcome = fits(core, file, range) => outcome,
+        () = until_outage(core), if is_below => Ok(true),
+    };
+    for _ in 0..core.quota_retries.retry_count() {
+        if outcome == Ok(false) {
+            cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+            outcome = fits(core, file, range).await;
         }
-        while admitted.bytes.get() > 0 {
-            cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
-        }
-        admitted.is_checking.set(false);
-        let is_below = core.quotas.allows(&file, added_max, false);
-        admitted.is_checking.set(true);
-        let mut outcome = tokio::select! {
-            biased;
-            outcome = fits(&core, &file, range) => outcome,
-            () = until_outage(&core), if is_below => Ok(true),
-        };
-        for _ in 0..core.quota_retries.retry_count() {
-            if outcome == Ok(false) {
-                cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
-                outcome = fits(&core, &file, range).await;
-            }
-        }
-        admitted.is_checking.set(false);
-        match outcome {
-            Ok(true) => write(admitted.until(added_max, done)),
-            Ok(false) => {
-                core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.received_at = None);
-                done(Err(Errno::EDQUOT));
-            }
-            Err(errno) => done(Err(errno)),
-        }
-    });
+    }
+    admitted.is_checking.set(false);
+    if outcome? {
+        return Ok(());
+    }
+    core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.received_at = None);
+    Err(Errno::EDQUOT)
 }
 
 async fn until_outage(core: &Core) {
@@ -328,9 +308,8 @@ async fn hole_bytes(core: &Rc<Core>, file: &Rc<File>, range: ByteRange) -> Resul
     if len == 0 || !file.attributes.is_sparse() || !file.is_exclusive() {
         return Ok(0);
     }
-    let op = BlockOp::Extents { offset, len: len.min(file.size().saturating_sub(offset)) };
-    let listed = completion(|done| core.io.run(file, LeaseMode::Exclusive, op, done)).await?;
-    let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+    let len = len.min(file.size().saturating_sub(offset));
+    let extents = core.io.list_extents(file, LeaseMode::Exclusive, offset, len).await?;
     Ok(extents.iter().filter(|extent| !extent.data).map(|extent| extent.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
 }
 

@@ -10,6 +10,7 @@ use crate::file::table::{AttrAge, File, FileTable};
 use crate::invariants::CHECKED_MAX;
 use crate::kernel::writeback::KernelInodes;
 use crate::metadata::MetadataCalls;
+use crate::operation::callback;
 use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{Attr, LeaseMode, MdsError, SetAttr, ask};
 use std::cell::RefCell;
@@ -84,19 +85,12 @@ impl DirtyFiles {
         files
     }
 
-    /// Sends an update of attributes, with the change time that the file has been shown with. Call it inside
-    /// `Leases::begin_attr_update`.
-    pub(crate) fn send_update(
-        self: &Rc<Self>,
-        file: &Rc<File>,
-        update: Update,
-        mut set: SetAttr,
-        then: impl FnOnce(Result<Attr, MdsError>) + 'static,
-    ) {
+    /// Sends an update of attributes, with the change time that the file has been shown with. Call it with the
+    /// attributes locked.
+    pub(crate) async fn send_update(&self, file: &File, update: Update, mut set: SetAttr) -> Result<Attr, MdsError> {
         let inode = file.inode;
-        let file = Rc::clone(file);
         if !self.context.settings.is_stateless {
-            return self.mds.ask(ask::SetAttr { inode, set }, then);
+            return callback(|done| self.mds.ask(ask::SetAttr { inode, set }, done)).await;
         }
         if file.change_time.is_unreported() {
             let changed_at = (update == Update::Change).then(|| self.context.backend.wall());
@@ -105,21 +99,18 @@ impl DirtyFiles {
             // Only the blocks were counted again.
             set.mtime_ns = None;
         }
-        let this = Rc::clone(self);
-        self.mds.ask(ask::SetAttr { inode, set }, move |result| {
-            this.context.backend.date_updates(inode, None);
-            if let Ok(attr) = &result {
-                file.change_time.confirm(Timestamp::from_nanos(attr.ctime_ns));
-                if file.change_time.is_unreported() && file.attributes.is_owned() {
-                    file.attributes.mark_mtime_dirty();
-                    this.insert(inode);
-                }
-            }
-            then(result);
-        });
+        let result = callback(|done| self.mds.ask(ask::SetAttr { inode, set }, done)).await;
+        self.context.backend.date_updates(inode, None);
+        let attr = result?;
+        file.change_time.confirm(Timestamp::from_nanos(attr.ctime_ns));
+        if file.change_time.is_unreported() && file.attributes.is_owned() {
+            file.attributes.mark_mtime_dirty();
+            self.insert(inode);
+        }
+        Ok(attr)
     }
 
-    /// Returns the changed attributes and marks them clean. Call it inside `Leases::begin_attr_update`.
+    /// Returns the changed attributes and marks them clean. Call it with the attributes locked.
     pub(crate) fn take_update(&self, file: &File) -> SetAttr {
         self.remove(file.inode);
         file.attributes.take_dirty(file.inode)
@@ -177,7 +168,16 @@ impl DirtyFiles {
         }
     }
 
-    /// Grows a file whose content beyond the old end reads as zeros: `fallocate` and writes of zeros past the end.
+    pub(crate) fn note_written(&self, file: &File, offset: u64, len: u64) {
+        // Before the first write under a lease, the stored count of blocks may not have been read.
+        if (offset < file.size() || !file.attributes.is_owned()) && file.attributes.is_sparse() {
+            self.note_estimate(file);
+        }
+        file.attributes.note_written(offset, len);
+        self.note_grown(file, offset + len);
+    }
+
+    /// Records a change of content after which the file has at least this size.
     pub(crate) fn note_grown(&self, file: &File, size: u64) {
         file.attributes.grow_to(size);
         self.kernel_inodes.extended(file.inode, size);

@@ -3,14 +3,13 @@
 //! A write inside such a file may fill a hole or replace data, and only the chunk servers know which. The mount keeps
 //! an estimate, and replaces it by a count at `close`, or in the background if the file is large or stays open.
 
+use crate::Errno;
 use crate::context::Context;
 use crate::file::attr_updates::DirtyFiles;
 use crate::file::io::FileIo;
 use crate::file::state::attributes::Accuracy;
 use crate::file::table::File;
 use crate::kernel::notifier::Notifier;
-use crate::{Errno, completion};
-use cairn_env::block::{BlockOp, BlockReply};
 use cairn_wire::mds::LeaseMode;
 use std::rc::Rc;
 use std::time::Duration;
@@ -85,9 +84,7 @@ impl BlockCounter {
             if rounds == rounds_max || !file.is_exclusive() {
                 return Ok(rounds);
             }
-            let op = BlockOp::Extents { offset, len: size - offset };
-            let listed = completion(|done| self.io.run(file, LeaseMode::Exclusive, op, done)).await?;
-            let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+            let extents = self.io.list_extents(file, LeaseMode::Exclusive, offset, size - offset).await?;
             allocated += extents
                 .iter()
                 .filter(|extent| extent.data)

@@ -42,11 +42,11 @@ impl Core {
             let mode = (attr.mode & special) | acl.mode();
             // The mode is narrowed before the entries change, and widened after.
             if attr.mode & !mode != 0 {
-                core.attr_changes.set_mode(inode, attr.mode & mode).await?;
+                core.set_mode(inode, attr.mode & mode).await?;
             }
             core.xattrs.store_acl(inode, kind, stored).await?;
             if mode & !attr.mode != 0 {
-                core.attr_changes.set_mode(inode, mode).await?;
+                core.set_mode(inode, mode).await?;
             }
             Ok(())
         });
@@ -82,7 +82,12 @@ impl Core {
             return completion(|done| self.attrs.getattr(inode, done)).await;
         }
         self.xattrs.store_acl(inode, AclKind::Access, Some(&acl)).await?;
-        self.attr_changes.set_mode(inode, (new.attr.mode & 0o7000) | rights).await
+        self.set_mode(inode, (new.attr.mode & 0o7000) | rights).await
+    }
+
+    async fn set_mode(self: &Rc<Self>, inode: InodeId, mode: u32) -> Result<Stat, Errno> {
+        let set = cairn_wire::mds::SetAttr { mode: Some(mode), ..Default::default() };
+        completion(|done| self.set_attributes(inode, set, done)).await
     }
 
     /// As [`Core::make_node`]. The default ACL of the directory applies, or else `umask`.

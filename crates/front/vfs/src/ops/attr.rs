@@ -2,8 +2,11 @@
 
 use crate::core::{Core, Done, Stat};
 use crate::kernel::credentials::Credentials;
+use crate::operation;
+use crate::ops::setattr;
 use cairn_types::InodeId;
 use cairn_wire::mds::SetAttr;
+use std::rc::Rc;
 
 /// On whose behalf attributes change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,13 +31,14 @@ impl Core {
     }
 
     /// Changes attributes on behalf of a caller.
-    pub fn setattr(&self, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
-        self.attr_changes.setattr(inode, set, by, done);
+    pub fn setattr(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        operation::start(self, done, async move |core| setattr::setattr(core, inode, set, by).await);
     }
 
     /// Sets exactly these attributes, in order with the reports of the same file (F2).
-    pub fn set_attributes(&self, inode: InodeId, set: SetAttr, done: Done<Stat>) {
-        self.attr_changes.set_attributes(inode, set, done);
+    pub fn set_attributes(self: &Rc<Self>, inode: InodeId, set: SetAttr, done: Done<Stat>) {
+        let fences = setattr::fences_of(self, inode);
+        operation::start(self, done, async move |core| setattr::apply(core, inode, set, fences).await);
     }
 
     /// Value of an extended attribute.

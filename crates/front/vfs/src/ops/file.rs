@@ -7,11 +7,12 @@ use crate::file::table::{File, Waiter};
 use crate::file::turns;
 use crate::kernel::interrupts::Caller;
 use crate::locks::Unlock;
+use crate::operation::{self, callback, until};
+use crate::ops::read::{self, Target};
+use crate::ops::write;
 use crate::sharing::FORWARD;
-use crate::sharing::message::FileAction;
-use crate::{Errno, quotas, snapshots, spawn_operation};
+use crate::{Errno, snapshots};
 use cairn_env::Buf;
-use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use std::rc::Rc;
@@ -135,194 +136,80 @@ impl Core {
     /// Reads up to `len` bytes; fewer only at the end of the file. A read during which the lease was lost waits for the
     /// next one, as a read that comes later does.
     pub fn read(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
-        let cached = self.handles.get(number).is_ok_and(|handle| !handle.direct);
-        self.read_handle(number, offset, len, cached, done);
+        operation::start(self, done, async move |core| read::read(core, number, offset, len, Target::AsOpened).await);
     }
 
     /// As [`Core::read`], into the page cache. A memory map fills that even through a handle for direct I/O.
     pub fn read_pages(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
-        let handle = self.handles.get(number).ok();
-        let Some(handle) = handle.filter(|handle| self.lock_file_opens.could_lose_stores(&handle.file, number)) else {
-            return self.read_handle(number, offset, len, true, done);
-        };
-        spawn_operation(self, done, async move |core: Rc<Self>| {
-            core.lock_file_opens.wait_until_mappable(&handle.file).await?;
-            crate::completion(|done| core.read_handle(number, offset, len, true, done)).await
-        });
-    }
-
-    fn read_handle(self: &Rc<Self>, number: u64, offset: u64, len: u32, cached: bool, done: Done<Vec<Buf>>) {
-        let handle = match self.handles.get_for_io(number) {
-            Ok(handle) => handle,
-            Err(errno) => return done(Err(errno)),
-        };
-        let file = Rc::clone(&handle.file);
-        let core = Rc::clone(self);
-        let read = Rc::clone(&file);
-        let fences = file.fences.get();
-        let forwarded = Rc::clone(&file);
-        let finish = {
-            let core = Rc::clone(self);
-            move |(_, data): (u64, Buf), done: Done<Vec<Buf>>| {
-                if cached {
-                    core.guest_pages.cached_from_holder(&forwarded);
-                }
-                done(Ok(vec![data]));
-            }
-        };
-        let again = {
-            let core = Rc::clone(self);
-            move |done| core.read_handle(number, offset, len, cached, done)
-        };
-        let done = if cached && !file.is_held() { self.guest_pages.track_guest_read(&file, done) } else { done };
-        let done =
-            self.attr_changes.or_forward(&file, FileAction::Read { offset, len }, Buf::default(), done, finish, again);
-        if cached {
-            file.pages.begin_cached_read(offset..offset.saturating_add(len.into()));
-        }
-        let then = move |result: Result<Vec<Buf>, Errno>| {
-            if cached {
-                read.pages.end_cached_read(core.context.now_tick());
-            }
-            match result {
-                Err(errno) if errno == Errno::EIO && read.fences.get() != fences => {
-                    core.read_handle(number, offset, len, cached, done);
-                }
-                Ok(_) if cached && core.kernel_inodes.would_pad_with_zeros(&read, offset + u64::from(len)) => {
-                    done(Err(Errno::ESTALE))
-                }
-                result => done(result),
-            }
-        };
-        self.read_file(&file, offset, len, Box::new(then));
+        operation::start(self, done, async move |core| read::read(core, number, offset, len, Target::PageCache).await);
     }
 
     /// As [`Core::read`], without a handle.
     pub fn read_file(self: &Rc<Self>, file: &Rc<File>, offset: u64, len: u32, done: Done<Vec<Buf>>) {
-        if snapshots::is_in_snapshot(file.inode) {
-            return snapshots::content::read(self, file, offset, len, done);
-        }
-        let read = Rc::clone(file);
-        let core = Rc::clone(self);
-        self.leases.with_volume(file, LeaseMode::Shared, move |volume| {
-            if let Err(errno) = volume {
-                return done(Err(of_inode(errno)));
-            }
-            let left = read.size().saturating_sub(offset);
-            let len = u64::from(len).min(left) as u32;
-            if len == 0 {
-                return done(Ok(Vec::new()));
-            }
-            core.io.run(&read, LeaseMode::Shared, BlockOp::Read { offset, len }, {
-                let core = Rc::clone(&core);
-                move |result| {
-                    done(match result {
-                        Ok(BlockReply::Data(pieces)) => Ok(pieces),
-                        Ok(_) => {
-                            core.log.line(format_args!("a read completed without data"));
-                            Err(Errno::EIO)
-                        }
-                        Err(errno) => Err(errno),
-                    });
-                }
-            });
-        });
+        let file = Rc::clone(file);
+        operation::start(self, done, async move |core| read::read_here(core, &file, offset, len).await);
     }
 
     /// Writes; answered when every replica has the data.
     pub fn write(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
-        let handle = match self.handles.get(number) {
-            Ok(handle) => handle,
-            Err(errno) => return done(Err(errno)),
-        };
-        if write.from_cache {
-            // The kernel has this size even if the write fails.
-            self.kernel_inodes.extended(handle.file.inode, write.offset.saturating_add(write.data.len() as u64));
-        }
-        let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
-        let offset = if appends { handle.file.coming_end() } else { write.offset };
-        let range = quotas::ByteRange { offset, len: write.data.len() as u64 };
-        let is_direct = handle.direct && !write.from_cache;
-        // Linux reports every error of a write-back as EIO, except for ENOSPC.
-        let done: Done<u32> = if write.from_cache {
-            Box::new(move |result| {
-                done(result.map_err(|errno| if errno == Errno::EDQUOT { Errno::ENOSPC } else { errno }))
-            })
-        } else {
-            done
-        };
-        let core = Rc::clone(self);
-        quotas::admit(self, &handle.file, range, done, move |done| {
-            core.writer.write(number, write, is_direct, done);
+        operation::start(self, done, async move |core| match write::write(core, number, &write).await {
+            // Linux reports every error of a write-back as EIO, except for ENOSPC.
+            Err(Errno::EDQUOT) if write.from_cache => Err(Errno::ENOSPC),
+            outcome => outcome,
         });
     }
 
     /// Makes the size and times visible to other mounts when a descriptor is closed. It does not mark the handle as
     /// used, because child processes close every descriptor that they inherit.
     pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
-        match self.handles.get_unfenced(number) {
-            Ok(handle) => self.blocks.count_at_close(&Rc::clone(&handle.file), {
-                let core = Rc::clone(self);
-                move || core.leases.report(&handle.file, done)
-            }),
-            Err(errno) => done(Err(errno)),
-        }
+        operation::start(self, done, async move |core| {
+            let handle = core.handles.get_unfenced(number)?;
+            let file = &handle.file;
+            until(|then| core.blocks.count_at_close(file, then)).await;
+            core.leases.store_attributes(file).await
+        });
     }
 
     /// As [`Core::flush`], and releases the fcntl(2) locks of the process `owner` on the file.
     pub fn close(self: &Rc<Self>, inode: InodeId, number: u64, owner: u64, done: Done<()>) {
-        let core = Rc::clone(self);
-        let unlock = move |flushed: Result<(), Errno>| {
-            core.locks.unlock(inode, Unlock::Process(owner), Box::new(move |unlocked| done(flushed.and(unlocked))));
-        };
-        let is_reader = !self.context.settings.writeback && self.handles.get(number).is_ok_and(|handle| !handle.writer);
-        if is_reader { unlock(Ok(())) } else { self.flush(number, Box::new(unlock)) }
+        operation::start(self, done, async move |core| {
+            let is_reader =
+                !core.context.settings.writeback && core.handles.get(number).is_ok_and(|handle| !handle.writer);
+            let flushed = if is_reader { Ok(()) } else { callback(|done| core.flush(number, done)).await };
+            flushed.and(callback(|done| core.locks.unlock(inode, Unlock::Process(owner), done)).await)
+        });
     }
 
     /// Makes the content and size durable, and the times unless `data_only`. Lost writes are reported once through each
     /// handle that was open at the time, whichever flush detected them.
     pub fn fsync(self: &Rc<Self>, number: u64, data_only: bool, done: Done<()>) {
-        let handle = match self.handles.get_for_io(number) {
-            Ok(handle) => handle,
-            Err(errno) => return done(Err(errno)),
-        };
-        let file = Rc::clone(&handle.file);
-        if handle.writer {
-            file.expect_overwrites(Overwrites::AfterSync);
-        }
-        let reply = move |result: Result<(), Errno>| {
+        operation::start(self, done, async move |core| {
+            let handle = core.handles.get_for_io(number)?;
+            if handle.writer {
+                handle.file.expect_overwrites(Overwrites::AfterSync);
+            }
+            let synced = core.sync_file(&handle.file, data_only).await;
             let losses = handle.file.writes.losses();
-            let has_new_loss = handle.losses.replace(losses) != losses;
-            done(if has_new_loss { Err(Errno::EIO) } else { result });
-        };
-        self.sync_file(&file, data_only, Box::new(reply));
+            if handle.losses.replace(losses) == losses { synced } else { Err(Errno::EIO) }
+        });
     }
 
     /// Makes all writes to an inode durable, whether or not it is open. It takes no lease for a clean file.
     pub fn sync(self: &Rc<Self>, inode: InodeId, done: Done<()>) {
-        let core = Rc::clone(self);
-        let file = self.files.get_or_insert(inode);
-        let synced = Rc::clone(&file);
-        let then = move |result| {
-            done(result);
-            core.leases.drop_if_unused(&synced);
-        };
-        self.sync_file(&file, false, Box::new(then));
+        operation::start(self, done, async move |core| {
+            let file = core.files.get_or_insert(inode);
+            let synced = core.sync_file(&file, false).await;
+            core.leases.drop_if_unused(&file);
+            synced
+        });
     }
 
-    /// As [`Core::fsync`], without a handle.
-    fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
-        let owner = Rc::clone(self);
-        let inode = file.inode;
-        let done: Done<()> =
-            Box::new(move |result| done(owner.snapshots.attempts.take_failure(inode).map_or(result, Err)));
-        let core = Rc::clone(self);
-        let synced = Rc::clone(file);
-        let report = move |result: Result<(), Errno>| match result {
-            Ok(()) => core.leases.report_for_sync(&synced, data_only, done),
-            Err(errno) => done(Err(errno)),
+    async fn sync_file(&self, file: &Rc<File>, data_only: bool) -> Result<(), Errno> {
+        let synced = match self.io.flush(file).await {
+            Ok(()) => self.leases.sync_attributes(file, data_only).await,
+            failed => failed,
         };
-        self.io.flush_data(file, Box::new(report));
+        self.snapshots.attempts.take_failure(file.inode).map_or(synced, Err)
     }
 
     /// The last reference to an open file is gone. The kernel does not wait for this.

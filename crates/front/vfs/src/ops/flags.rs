@@ -107,11 +107,11 @@ impl Core {
     /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.
     pub fn setattr_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
         if set.size.is_none() {
-            return self.attr_changes.setattr(inode, set, by, done);
+            return self.setattr(inode, set, by, done);
         }
         let core = Rc::clone(self);
         let decide = move |flags: Result<u32, Errno>| match flags {
-            Ok(0) => core.attr_changes.setattr(inode, set, by, done),
+            Ok(0) => core.setattr(inode, set, by, done),
             _ => done(Err(flags.err().unwrap_or(Errno::EPERM))),
         };
         self.flags(inode, Box::new(decide));

@@ -9,6 +9,7 @@ pub mod flags;
 pub mod name;
 pub mod privileges;
 pub mod range;
+mod read;
 pub(crate) mod setattr;
 pub mod space;
 pub mod stale_lookup;

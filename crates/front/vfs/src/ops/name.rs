@@ -3,7 +3,8 @@
 use crate::core::{Core, Done, Stat};
 use crate::kernel::interrupts::Caller;
 use crate::ops::file::Opened;
-use crate::{Errno, spawn_operation};
+use crate::ops::unlink;
+use crate::{Errno, operation, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsRequest, NAME_MAX, Presets, RenameMode, SYMLINK_MAX, ask};
 use std::rc::Rc;
@@ -188,8 +189,11 @@ impl Core {
 
     /// Removes a name. If it is the last one of a file this mount has open, the metadata servers are asked to keep the
     /// file until it is closed.
-    pub fn unlink(&self, parent: InodeId, name: Vec<u8>, done: Done<()>) {
-        self.unlinks.unlink(parent, name, done);
+    pub fn unlink(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<()>) {
+        let request = MdsRequest::UnlinkIn { parent, name: name.clone() };
+        operation::start(self, done, async move |core| {
+            unlink::remove(core, &EntryName { parent, name }, &request).await
+        });
     }
 
     /// Removes an empty directory and returns its last attributes.
@@ -203,10 +207,10 @@ impl Core {
         if let Err(errno) = check_name(&new_name) {
             return done(Err(errno));
         }
-        let target = new_name.clone();
+        let target = EntryName { parent: new_parent, name: new_name.clone() };
         let request = MdsRequest::Rename { parent, name, new_parent, new_name, mode };
         if mode == RenameMode::Replace {
-            self.unlinks.remove(new_parent, target, request, done);
+            operation::start(self, done, async move |core| unlink::remove(core, &target, &request).await);
         } else {
             self.mds.call_done(request, done);
         }

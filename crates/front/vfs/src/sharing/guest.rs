@@ -1,17 +1,19 @@
 //! The guest's side: finding the holder of a file, and forwarding operations to it.
 //!
 //! An operation waits for the lease as always. If a holder is known or is found meanwhile, that wait ends with
-//! [`FORWARD`], and the wrapper from `AttrChanges::or_forward` sends the operation there.
+//! [`FORWARD`], and the operation calls [`forward`].
 
 use super::message::FileAction;
 use crate::context::Context;
-use crate::core::{Core, Done, Handle};
+use crate::core::Core;
 use crate::file::leases::Leases;
 use crate::file::table::{File, FileTable};
 use crate::kernel::notifier::Notifier;
+use crate::operation::{Guard, in_task};
 use crate::{BoxedFuture, Errno, completion};
 use cairn_env::Buf;
 use cairn_types::InodeId;
+use cairn_wire::mds::SetAttr;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -19,15 +21,33 @@ use std::rc::Rc;
 /// Ends the wait of an operation that is to be forwarded. It never reaches a front end.
 pub(crate) const FORWARD: Errno = Errno::EREMOTE;
 
-impl Handle {
-    /// Wraps the result of `AttrChanges::or_forward`: a change is not forwarded if the locks were lost while it waited.
-    pub(crate) fn unless_locks_are_lost<T: 'static>(self: &Rc<Self>, done: Done<T>) -> Done<T> {
-        let handle = Rc::clone(self);
-        Box::new(move |result| match result {
-            Err(FORWARD) if handle.has_lost_locks.get() => done(Err(Errno::EIO)),
-            other => done(other),
-        })
+/// Has the holder carry out `action`, and returns its answer. None if it has gone, so that the operation starts over.
+pub(crate) async fn forward(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    action: FileAction,
+    data: Buf,
+) -> Result<Option<(u64, Buf)>, Errno> {
+    let core = Rc::clone(core);
+    let file = Rc::clone(file);
+    in_task(async move {
+        let answer = core.forwarder.forward(&file, action, data).await.transpose()?;
+        if answer.is_some() && action.changes() && core.context.settings.is_stateless {
+            store_times(&core, &file).await?;
+        }
+        Ok(answer)
+    })
+    .await
+}
+
+/// Brings the times of a forwarded change to the metadata servers, which the holder would do only within a second.
+async fn store_times(core: &Rc<Core>, file: &File) -> Result<(), Errno> {
+    if let Some(Ok(_)) = core.forwarder.forward(file, FileAction::Report, Buf::default()).await {
+        return Ok(());
     }
+    // The holder has gone.
+    let set = SetAttr { mtime_ns: Some(core.backend.wall_ns()), ..SetAttr::default() };
+    completion(|done| core.set_attributes(file.inode, set, done)).await.map(drop)
 }
 
 /// Limits how long the kernel caches pages that came from another mount.
@@ -70,17 +90,14 @@ impl GuestPages {
         self.inodes.borrow_mut().insert(file.inode);
     }
 
-    /// Wraps the reply to a read into the page cache, which the holder may answer before a lock that arrives first.
-    pub fn track_guest_read(&self, file: &Rc<File>, done: Done<Vec<Buf>>) -> Done<Vec<Buf>> {
+    /// Counts a read into the page cache, which the holder may answer before a lock that arrives first.
+    pub fn count_read(&self, file: &Rc<File>) -> Guard {
         if file.sharing.is_guest() {
             self.inodes.borrow_mut().insert(file.inode);
         }
-        let file = Rc::clone(file);
         file.pages.begin_guest_read();
-        Box::new(move |result| {
-            file.pages.end_guest_read();
-            done(result);
-        })
+        let file = Rc::clone(file);
+        Guard::new(move || file.pages.end_guest_read())
     }
 
     pub fn expire(&self) {

@@ -9,6 +9,7 @@ use crate::kernel::credentials::Credentials;
 use crate::kernel::interrupts::Caller;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::WriteArgs;
+use crate::ops::setattr::times;
 use crate::{Errno, completion};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc32c;
@@ -138,11 +139,7 @@ impl Core {
                 return completion(|done| self.leases.report(file, done)).await.map(|()| (0, Buf::default()));
             }
             FileAction::SetTimes { atime_ns, mtime_ns } => {
-                return self
-                    .attr_changes
-                    .set_times_for_guest(file, atime_ns, mtime_ns)
-                    .await
-                    .map(|()| (0, Buf::default()));
+                return times::set_for_guest(self, file, atime_ns, mtime_ns).await.map(|()| (0, Buf::default()));
             }
             FileAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return Err(Errno::EINVAL),
             FileAction::Read { offset, len } => {
@@ -159,7 +156,7 @@ impl Core {
             FileAction::Truncate { size } => {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
                 let by = ChangedBy { handle: Some(handle), credentials: Credentials::ROOT };
-                ((size, 0), completion(|done| self.attr_changes.setattr(inode, set, by, done)).await.map(drop))
+                ((size, 0), completion(|done| self.setattr(inode, set, by, done)).await.map(drop))
             }
             FileAction::Allocate { offset, len, mode } => {
                 ((offset, len), completion(|done| self.fallocate(handle, offset, len, mode, done)).await)

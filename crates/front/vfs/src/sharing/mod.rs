@@ -18,7 +18,7 @@ mod record;
 
 pub(crate) use forwarder::Forwarder;
 pub use guest::refresh_attributes;
-pub(crate) use guest::{FORWARD, GuestPages};
+pub(crate) use guest::{FORWARD, GuestPages, forward};
 pub(crate) use lock_files::{LockFileOpens, LockFiles};
 pub(crate) use peers::Peers;
 pub use record::Holder;

@@ -14,7 +14,7 @@ use crate::ops::range::find;
 use crate::sharing::FORWARD;
 use crate::{Errno, completion, spawn_operation};
 use cairn_env::Buf;
-use cairn_env::block::{BlockOp, BlockReply, Extent};
+use cairn_env::block::{BlockReply, Extent};
 use cairn_env_real::runtime;
 use cairn_export::Error;
 use cairn_types::{ClientId, InodeId};
@@ -238,14 +238,10 @@ async fn read_open(core: &Rc<Core>, file: &Rc<File>, handle: u64, query: Query) 
         Query::Data { offset, len } => {
             completion(|done| core.read(handle, offset, len, done)).await.map(BlockReply::Data)
         }
-        Query::Extents { offset, len } => {
-            let op = BlockOp::Extents { offset, len };
-            let list = |done: Done<BlockReply>| core.io.run(file, LeaseMode::Shared, op, done);
-            match completion(list).await {
-                // A hole may always be taken for data.
-                Err(FORWARD) => Ok(one_extent(offset, len, true)),
-                listed => listed,
-            }
-        }
+        Query::Extents { offset, len } => match core.io.list_extents(file, LeaseMode::Shared, offset, len).await {
+            // A hole may always be taken for data.
+            Err(FORWARD) => Ok(one_extent(offset, len, true)),
+            listed => listed.map(BlockReply::Extents),
+        },
     }
 }

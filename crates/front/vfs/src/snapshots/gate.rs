@@ -2,17 +2,14 @@
 //!
 //! A snapshot *borrows* a file while it shares the file's live content. To *preserve* the file, a *cut* freezes that
 //! content in a layer. A change waits here before it takes anything that a cut or a pause would wait for (M3). That
-//! includes `Leases::begin_attr_update`, since both report the size.
+//! includes `Leases::lock_attributes`, since both report the size.
 
 use super::{ask, preserve};
 use crate::Errno;
-use crate::context::Context;
-use crate::core::Done;
 use crate::file::io::FileIo;
-use crate::file::leases::Leases;
-use crate::file::table::{File, FileTable, Kept};
-use crate::snapshots::Snapshots;
-use cairn_env::block::{BlockOp, BlockReply};
+use crate::file::table::{File, Kept};
+use crate::operation::{Guard, callback};
+use cairn_env::block::BlockOp;
 use cairn_env_real::runtime;
 use cairn_export::Error;
 use cairn_stdx::planted;
@@ -39,12 +36,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// A change is in flight from now on.
-    pub fn enter(&self, file: &File) {
-        file.clearance.in_flight.update(|count| count + 1);
-    }
-
-    pub fn leave(&self, file: &File) {
+    fn leave(&self, file: &File) {
         file.clearance.in_flight.update(|count| count - 1);
         if !file.clearance.is_changing() && !self.is_open() {
             self.changed.notify_waiters();
@@ -123,48 +115,23 @@ impl Clearance {
 }
 
 /// Lets changes pass the [`Gate`], after preserving the content that a snapshot still shares with their file.
-pub(crate) struct Admission {
-    context: Rc<Context>,
-    files: Rc<FileTable>,
-    snapshots: Rc<Snapshots>,
-    leases: Rc<Leases>,
-    io: Rc<FileIo>,
-}
-
-impl Admission {
-    pub(crate) fn new(
-        context: &Rc<Context>,
-        files: &Rc<FileTable>,
-        snapshots: &Rc<Snapshots>,
-        leases: &Rc<Leases>,
-        io: &Rc<FileIo>,
-    ) -> Rc<Self> {
-        Rc::new(Self {
-            context: Rc::clone(context),
-            files: Rc::clone(files),
-            snapshots: Rc::clone(snapshots),
-            leases: Rc::clone(leases),
-            io: Rc::clone(io),
-        })
-    }
-
+impl FileIo {
     /// True when a change of a file under its exclusive lease may begin now.
     pub fn may_change(&self, file: &File) -> bool {
         self.snapshots.gate.is_open() && !file.clearance.is_awaited() && self.is_cleared(file)
     }
 
-    /// Runs `then` when `may_change` holds or the lease has gone. It fails if the lease was lost meanwhile.
-    pub fn wait_until_cleared(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(Result<(), Errno>) + 'static) {
-        let is_first = !file.clearance.is_awaited();
+    /// Returns when `may_change` holds or the lease has gone. It fails if the lease was lost meanwhile.
+    pub async fn wait_until_cleared(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
         let fences = file.fences.get();
-        let waited = Rc::clone(file);
-        let then = move |outcome: Result<(), Errno>| {
-            then(if waited.fences.get() == fences { outcome } else { Err(Errno::EIO) });
-        };
-        file.clearance.waiting.borrow_mut().push(Box::new(then));
-        if !is_first {
-            return;
+        if !file.clearance.is_awaited() {
+            self.clear_in_background(file);
         }
+        let outcome = callback(|then| file.clearance.waiting.borrow_mut().push(then)).await;
+        if file.fences.get() == fences { outcome } else { Err(Errno::EIO) }
+    }
+
+    fn clear_in_background(self: &Rc<Self>, file: &Rc<File>) {
         // It counts as a writer, so that the lease stays for the cut even if the caller is killed.
         self.leases.add_handle(file, true);
         let this = Rc::clone(self);
@@ -179,48 +146,31 @@ impl Admission {
         });
     }
 
-    /// Runs `then` as soon as the lease is exclusive and `may_change` holds.
-    pub fn admit(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(Result<(), Errno>) + 'static) {
-        if file.is_exclusive() && self.may_change(file) {
-            return then(Ok(()));
-        }
-        let admitted = Rc::clone(file);
-        let this = Rc::clone(self);
-        let again = move |outcome: Result<(), Errno>| match outcome {
-            Ok(()) => this.admit(&admitted, then),
-            Err(errno) => then(Err(errno)),
-        };
-        if file.is_exclusive() {
-            self.wait_until_cleared(file, again);
-        } else {
-            self.leases.with_volume(file, LeaseMode::Exclusive, move |volume| again(volume.map(drop)));
+    /// Returns as soon as the lease is exclusive and `may_change` holds.
+    pub async fn admit(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+        loop {
+            if !file.is_exclusive() {
+                self.leases.volume(file, LeaseMode::Exclusive).await?;
+            } else if !self.may_change(file) {
+                self.wait_until_cleared(file).await?;
+            } else {
+                return Ok(());
+            }
         }
     }
 
-    /// As `FileIo::run`, for a change that may have waited since it was admitted.
-    pub fn run_io(
-        self: &Rc<Self>,
-        file: &Rc<File>,
-        op: BlockOp,
-        done: impl FnOnce(Result<BlockReply, Errno>) + 'static,
-    ) {
-        let changed = Rc::clone(file);
-        let this = Rc::clone(self);
-        self.admit(file, move |admitted| match admitted {
-            Ok(()) => this.io.run(&changed, LeaseMode::Exclusive, op, done),
-            Err(errno) => done(Err(errno)),
-        });
+    /// As [`Self::run`], for a change that may have waited since it was admitted.
+    pub async fn change(self: &Rc<Self>, file: &Rc<File>, op: BlockOp) -> Result<(), Errno> {
+        self.admit(file).await?;
+        self.run(file, LeaseMode::Exclusive, op).await.map(drop)
     }
 
-    /// Counts a change of several steps as in flight until it is done.
-    pub fn track_change<T: 'static>(self: &Rc<Self>, file: &Rc<File>, done: Done<T>) -> Done<T> {
-        self.snapshots.gate.enter(file);
+    /// Makes a pause wait for a change.
+    pub fn count_change(&self, file: &Rc<File>) -> Guard {
+        file.clearance.in_flight.update(|count| count + 1);
+        let snapshots = Rc::clone(&self.snapshots);
         let file = Rc::clone(file);
-        let this = Rc::clone(self);
-        Box::new(move |result| {
-            this.snapshots.gate.leave(&file);
-            done(result);
-        })
+        Guard::new(move || snapshots.gate.leave(&file))
     }
 
     /// True when the file is known not to be borrowed, without asking the metadata servers.

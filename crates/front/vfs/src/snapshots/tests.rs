@@ -284,7 +284,7 @@ fn write(core: &Rc<Core>, handle: u64) -> Outcome {
 }
 
 pub(crate) fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
-    begin(|done| core.attr_changes.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
+    begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn a_write_waits_for_the_space_of_its_cut_and_holds_up_no_pause() {
         let outcome = write(&core, handle);
         world.expect(&["ask", "preserve"]).await;
         world.push(SnapshotNews::Pause(FIRST));
-        core.space_waiters.retry_all();
+        core.io.resume_writes(Ok(()));
         world.expect(&["paused"]).await;
         assert_eq!(outcome.get(), None);
         world.commit(FIRST);
@@ -472,7 +472,7 @@ fn a_write_that_waits_for_space_passes_the_gate_again() {
         world.failing.set("write");
         let outcome = write(&core, open(&core, FILE, libc::O_RDWR).await);
         world.push(SnapshotNews::Pause(FIRST));
-        core.space_waiters.retry_all();
+        core.io.resume_writes(Ok(()));
         world.expect(&["write", "paused"]).await;
         world.commit(FIRST);
         world.expect(&["ask", "preserve", "write"]).await;

@@ -4,6 +4,7 @@ use crate::file::leases::Leases;
 use crate::file::state::lease::Phase;
 use crate::file::table::{File, ReleaseReason};
 use crate::file::turns;
+use crate::operation::Guard;
 use cairn_wire::mds::MdsRequest;
 use std::rc::Rc;
 
@@ -17,6 +18,14 @@ impl Leases {
     pub fn add_handle(&self, file: &File, writer: bool) {
         file.handles.add(writer);
         self.open_count.set(self.open_count.get() + 1);
+    }
+
+    /// Counts an operation as a writable handle, so that the exclusive lease stays.
+    pub fn count_writer(self: &Rc<Self>, file: &Rc<File>) -> Guard {
+        self.add_handle(file, true);
+        let this = Rc::clone(self);
+        let file = Rc::clone(file);
+        Guard::new(move || this.drop_handle(&file, true))
     }
 
     /// Uncounts a closed handle, and releases the lease or marks it idle if it is no longer needed.

@@ -5,6 +5,8 @@ use crate::backend::{OpenFailure, Volume};
 use crate::core::Later;
 use crate::file::leases::Leases;
 use crate::file::table::File;
+use crate::operation::{self, callback};
+use cairn_env::block::BlockError;
 use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest, SetAttr};
 use std::rc::Rc;
@@ -18,25 +20,34 @@ impl Leases {
         if !self.context.settings.is_stateless || !file.change_time.is_unreported() {
             return;
         }
-        let settled = Rc::clone(file);
-        let this = Rc::clone(self);
-        self.begin_attr_update(file, Box::new(move || this.raise_change_time(settled)));
-    }
-
-    fn raise_change_time(self: &Rc<Self>, file: Rc<File>) {
-        let this = Rc::clone(self);
-        self.mds.call(MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() }, move |result| {
+        let file = Rc::clone(file);
+        operation::start(self, Box::new(|_| ()), async move |this| {
+            let _update = this.lock_attributes(&file).await;
+            let raise = MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() };
             // Raising the time cannot undo the work of another server, so it is retried in the next session.
-            if matches!(result, Err(MdsError::NotSent(_))) {
-                return this.raise_change_time(file);
-            }
+            while let Err(MdsError::NotSent(_)) = callback(|done| this.mds.call(raise.clone(), done)).await {}
             // After any other failure, the file is gone or the next change raises the time.
             if !file.attributes.is_owned() {
                 file.change_time.forget_local_change();
             }
             file.attr_changing();
-            this.end_attr_update(&file);
+            Ok(())
         });
+    }
+
+    /// Records a failed data operation. `losses` is the file's count of them when the operation began.
+    pub fn note_failure(self: &Rc<Self>, file: &Rc<File>, volume: &Rc<dyn Volume>, error: &BlockError, losses: u64) {
+        if *error != BlockError::NoSpace {
+            self.context.log.line(format_args!("{}: {error}", file.inode));
+        }
+        match error {
+            BlockError::LostWrites => {
+                self.context.count_write_loss();
+                file.writes.note_loss(losses);
+            }
+            BlockError::Fenced | BlockError::Closed => self.on_lost(file, volume),
+            _ => {}
+        }
     }
 
     /// Discards what this mount has cached of the file. Its writers get `EIO`, and the next use acquires a new lease.

@@ -21,6 +21,7 @@ use crate::invariants::CHECKED_MAX;
 use crate::kernel::notifier::Notifier;
 use crate::locks::LockedFiles;
 use crate::metadata::MetadataCalls;
+use crate::operation::callback;
 use crate::sharing::{FORWARD, Forwarder, LockFiles};
 use cairn_env_real::runtime;
 use cairn_stdx::planted;
@@ -230,6 +231,14 @@ impl Leases {
             return;
         }
         self.wait_for_lease(file, Waiter { need, opens: false, then: Box::new(then) });
+    }
+
+    /// As [`Self::with_volume`], in an operation.
+    pub async fn volume(self: &Rc<Self>, file: &Rc<File>, need: LeaseMode) -> Result<Rc<dyn Volume>, Errno> {
+        match file.held(need) {
+            Some(volume) => Ok(volume),
+            None => callback(|then| self.wait_for_lease(file, Waiter { need, opens: false, then })).await,
+        }
     }
 
     /// As [`Self::with_volume`], for an open or a truncation. A new writer must not start while pages are being

@@ -1,86 +1,107 @@
-//! Reports the size and times of a file to the metadata servers, one update at a time (F2).
+//! Reports the size and times of a file to the metadata servers, one update at a time (F2) and after their data (F7).
 
 use crate::Errno;
 use crate::backend::Commit;
-use crate::core::{Done, Later};
+use crate::convert::block_errno;
+use crate::core::Done;
 use crate::file::change_time::Update;
 use crate::file::leases::Leases;
 use crate::file::table::File;
+use crate::operation::{self, Guard, callback, until};
+use cairn_env::block::{BlockError, BlockOp};
+use cairn_stdx::planted;
 use cairn_wire::mds::SetAttr;
 use std::rc::Rc;
 
 impl Leases {
-    /// Runs `job` when no other update of this file's attributes is in progress. It must call
-    /// [`Self::end_attr_update`].
-    pub fn begin_attr_update(&self, file: &Rc<File>, job: Later) {
-        if let Some(job) = file.attributes.begin_update(job) {
-            job();
+    /// Waits until no other update of this file's attributes is in progress.
+    pub async fn lock_attributes(self: &Rc<Self>, file: &Rc<File>) -> Guard {
+        if !file.attributes.try_begin_update() {
+            until(|then| file.attributes.queue_update(then)).await;
         }
+        let this = Rc::clone(self);
+        let file = Rc::clone(file);
+        Guard::new(move || match file.attributes.end_update(file.inode) {
+            Some(next) => next(),
+            None => this.drop_if_unused(&file),
+        })
     }
 
-    /// Starts the next queued update of this file's attributes.
-    pub fn end_attr_update(self: &Rc<Self>, file: &Rc<File>) {
-        match file.attributes.end_update(file.inode) {
-            Some(job) => job(),
-            None => self.drop_if_unused(file),
-        }
+    /// Starts [`Self::store_attributes`].
+    pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
+        let file = Rc::clone(file);
+        operation::start(self, done, async move |this| this.store_attributes(&file).await);
     }
 
     /// Sends a changed size and times to the metadata servers. Fails if the lease is lost before they are stored.
-    pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
-        let done = self.then_commit(file, Commit::Report, done);
+    pub async fn store_attributes(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+        let sent = self.send_report(file).await;
+        sent.and(self.commit(file, Commit::Report).await)
+    }
+
+    /// As [`Self::store_attributes`], and durably. With `data_only`, as for fdatasync(2), only a new size needs a
+    /// report, so overwrites continue during an outage of the metadata servers.
+    pub async fn sync_attributes(self: &Rc<Self>, file: &Rc<File>, data_only: bool) -> Result<(), Errno> {
+        // Nobody sends a durable write again, so its change time must outlast a stateless front end.
+        let is_stored = data_only && file.attributes.is_size_stored() && !self.context.settings.is_stateless;
+        let stored = if is_stored { Ok(()) } else { self.store_attributes(file).await };
+        stored.and(self.commit(file, if data_only { Commit::Data } else { Commit::All }).await)
+    }
+
+    async fn commit(&self, file: &File, what: Commit) -> Result<(), Errno> {
+        callback(|done| self.context.backend.commit(file.inode, what, done)).await
+    }
+
+    async fn send_report(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
         if !file.attributes.is_dirty() && !file.attributes.is_updating() {
             self.dirty.remove(file.inode);
-            done(Ok(()));
-            return;
+            return Ok(());
         }
-        let reported = Rc::clone(file);
         let fences = file.fences.get();
-        self.begin_attr_update(
-            file,
-            Box::new({
-                let this = Rc::clone(self);
-                move || {
-                    if reported.fences.get() != fences {
-                        done(Err(Errno::EIO));
-                        this.end_attr_update(&reported);
-                        return;
-                    }
-                    let set = this.dirty.take_update(&reported);
-                    if set == SetAttr::default() {
-                        done(Ok(()));
-                        this.end_attr_update(&reported);
-                        return;
-                    }
-                    let age = this.mds.attr_age();
-                    this.dirty.send_update(&Rc::clone(&reported), Update::Report, set.clone(), {
-                        let this = Rc::clone(&this);
-                        move |result| {
-                            done(this.dirty.finish_report(&reported, fences, age, &set, result));
-                            this.end_attr_update(&reported);
-                        }
-                    });
-                }
-            }),
-        );
-    }
-
-    /// As [`Self::report`]. With `data_only`, as for fdatasync(2), only a new size needs a report, so overwrites
-    /// continue during an outage of the metadata servers.
-    pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
-        let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
-        let is_size_known = file.attributes.is_size_stored();
-        // Nobody sends a durable write again, so its change time must outlast a stateless front end.
-        if data_only && is_size_known && !self.context.settings.is_stateless {
-            done(Ok(()))
-        } else {
-            self.report(file, done)
+        let _update = self.lock_attributes(file).await;
+        if file.fences.get() != fences {
+            return Err(Errno::EIO);
         }
+        let set = self.take_update(file).await?;
+        if set == SetAttr::default() {
+            return Ok(());
+        }
+        let age = self.mds.attr_age();
+        let result = self.dirty.send_update(file, Update::Report, set.clone()).await;
+        self.dirty.finish_report(file, fences, age, &set, result)
     }
 
-    fn then_commit(&self, file: &File, what: Commit, done: Done<()>) -> Done<()> {
-        let backend = Rc::clone(&self.context.backend);
-        let inode = file.inode;
-        Box::new(move |result| backend.commit(inode, what, Box::new(move |committed| done(result.and(committed)))))
+    /// Returns the changed attributes and marks them clean, once the data below a new size is durable (F7). Call it
+    /// with the attributes locked.
+    pub async fn take_update(self: &Rc<Self>, file: &Rc<File>) -> Result<SetAttr, Errno> {
+        let fences = file.fences.get();
+        let set = self.dirty.take_update(file);
+        if set.grow_to.is_some() {
+            self.flush_before_size(file).await.inspect_err(|_| self.dirty.restore_update(file, fences, &set))?;
+        }
+        Ok(set)
+    }
+
+    /// Makes the changes so far durable (F7). Locked attributes delay a release, so it works while the lease leaves.
+    pub async fn flush_before_size(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+        assert!(file.attributes.is_updating(), "F7: the lease of {} could go during the flush", file.inode);
+        let fences = file.fences.get();
+        let answered = file.writes.answered();
+        let is_due = file.writes.needs_flush() && !planted!("size_precedes_its_data");
+        let Some(volume) = file.lease.volume().filter(|_| is_due) else { return Ok(()) };
+        loop {
+            let losses = file.writes.losses();
+            let Err(error) = callback(|done| volume.submit(BlockOp::Flush, done)).await else { break };
+            self.note_failure(file, &volume, &error, losses);
+            // A loss is told only once. The open handles report it, and later writes still need their size.
+            if error != BlockError::LostWrites {
+                return Err(block_errno(&error));
+            }
+        }
+        if file.fences.get() != fences {
+            return Err(Errno::EIO);
+        }
+        file.writes.note_flushed(answered);
+        Ok(())
     }
 }

@@ -276,14 +276,17 @@ impl Attributes {
         self.update.get() != UpdateState::Idle
     }
 
-    /// Returns `job` if it may run now, and queues it otherwise.
-    pub fn begin_update(&self, job: Later) -> Option<Later> {
-        if self.is_updating() {
-            self.queued_updates.borrow_mut().push_back(job);
-            return None;
+    /// Returns false while another update is in progress.
+    pub fn try_begin_update(&self) -> bool {
+        let is_free = !self.is_updating();
+        if is_free {
+            self.update.set(UpdateState::Running);
         }
-        self.update.set(UpdateState::Running);
-        Some(job)
+        is_free
+    }
+
+    pub fn queue_update(&self, then: Later) {
+        self.queued_updates.borrow_mut().push_back(then);
     }
 
     /// Returns the next update to run.

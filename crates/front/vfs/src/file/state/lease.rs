@@ -105,7 +105,8 @@ impl Lease {
         if self.mode()? == LeaseMode::Exclusive || need == LeaseMode::Shared { self.volume() } else { None }
     }
 
-    fn volume(&self) -> Option<Rc<dyn Volume>> {
+    /// The volume, also while the lease leaves.
+    pub fn volume(&self) -> Option<Rc<dyn Volume>> {
         self.grant.borrow().as_ref().map(|grant| Rc::clone(&grant.volume))
     }
 

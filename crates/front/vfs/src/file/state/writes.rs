@@ -29,6 +29,19 @@ pub(crate) struct Writes {
     losses: Cell<u64>,
 }
 
+pub(crate) struct WriteInFlight<'a> {
+    writes: &'a Writes,
+    write: (u64, u64),
+}
+
+impl Drop for WriteInFlight<'_> {
+    fn drop(&mut self) {
+        let mut in_flight = self.writes.in_flight.borrow_mut();
+        let index = in_flight.iter().position(|other| *other == self.write).expect("the write is in flight");
+        in_flight.swap_remove(index);
+    }
+}
+
 impl Writes {
     pub fn check(&self, inode: InodeId, lease: &Lease) {
         let count = self.in_flight.borrow().len();
@@ -62,14 +75,10 @@ impl Writes {
         self.in_flight.borrow().is_empty()
     }
 
-    pub fn begin(&self, write: (u64, u64)) {
+    /// Counts a write as in flight until the result is dropped.
+    pub fn track(&self, write: (u64, u64)) -> WriteInFlight<'_> {
         self.in_flight.borrow_mut().push(write);
-    }
-
-    pub fn end(&self, write: (u64, u64)) {
-        let mut in_flight = self.in_flight.borrow_mut();
-        let index = in_flight.iter().position(|other| *other == write).expect("the write is in flight");
-        in_flight.swap_remove(index);
+        WriteInFlight { writes: self, write }
     }
 
     pub fn coming_end(&self, size: u64) -> u64 {
@@ -163,7 +172,7 @@ mod tests {
     fn what_a_failed_write_leaves_past_the_end_does_not_count_where_others_write() {
         let left = |size: u64, others: &[(u64, u64)]| {
             let writes = Writes::default();
-            others.iter().for_each(|write| writes.begin(*write));
+            let _in_flight: Vec<_> = others.iter().map(|write| writes.track(*write)).collect();
             writes.stale_ranges_past_eof(size, 50, 150)
         };
         assert_eq!(left(100, &[]), [(100, 100)]);
