@@ -42,6 +42,8 @@ struct Shared {
     news: RefCell<Vec<News>>,
     on_session_end: RefCell<Option<Box<dyn Fn()>>>,
     wall_ns: Cell<u64>,
+    /// Otherwise data past the end counts as stale, as that of a clone does.
+    recovers_appends: bool,
     /// A call or a data operation has completed since the invariants were last checked.
     has_completed: Cell<bool>,
 }
@@ -161,6 +163,10 @@ impl Volume for VolumeOf {
         self.0.has_remains
     }
 
+    fn has_unreported_appends(&self) -> bool {
+        self.0.has_remains && self.0.shared.recovers_appends
+    }
+
     fn submit(&self, op: BlockOp, done: BlockDone) {
         if self.0.closed.get() {
             return done(Err(BlockError::Closed));
@@ -191,8 +197,8 @@ impl Volume for VolumeOf {
 
 impl Mount {
     /// A mount over the client that runs on a machine.
-    pub fn new() -> Self {
-        let shared = Rc::new(Shared::default());
+    pub fn new(recovers_appends: bool) -> Self {
+        let shared = Rc::new(Shared { recovers_appends, ..Shared::default() });
         let options = MountOptions::new("sim", "/");
         Self { files: Files::new(Rc::new(SimBackend(Rc::clone(&shared))), &options), shared, volumes: BTreeMap::new() }
     }

@@ -13,7 +13,7 @@ use crate::scenario::{
     LogFault, Replaced, SEEDS_AMID_REBUILD, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_TAMPERED_OF, SilentFault,
 };
 use crate::sites::{
-    Kind, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_LIMITED_FROM, SEEDS_MIGRATION_FROM,
+    Kind, Promise, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_LIMITED_FROM, SEEDS_MIGRATION_FROM,
     SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM,
 };
 use crate::world::{MS, SECOND};
@@ -281,6 +281,10 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
     among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_outlive_their_lease", Invariant::Files, 100))),
     among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_do_not_linger", Invariant::Files, 1_000))),
+    among(Promise::ClosedIsDurable.seeds(), exactly(bug("close_does_not_flush", Invariant::Files, 40))),
+    among(Promise::DataBeforeSize.seeds(), exactly(bug("size_precedes_its_data", Invariant::Files, 40))),
+    among(Promise::AppendsOutliveTheMount.seeds(), exactly(bug("appends_die_with_their_mount", Invariant::Files, 40))),
+    among(Promise::LostLockStopsChanges.seeds(), exactly(bug("mount_outlives_its_lock", Invariant::Files, 40))),
     among(DISASTERS, exactly(bug("recovery_repeats_ids", Invariant::I21, 100))),
     among(Damage::LogEnd.seeds(), bug("store_forgets_dropped_log", Invariant::I10, 200)),
     among(Damage::LogEnd.seeds(), bug("unsure_replica_is_a_witness", Invariant::I10, 200)),

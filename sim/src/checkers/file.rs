@@ -6,7 +6,7 @@
 //! be gone with the power of all replicas. A read ends the doubt about what it saw: from then on it stays so.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// Content that was there, or may be.
 struct Layer {
@@ -37,6 +37,8 @@ pub struct FileModel {
     sizes: BTreeSet<u64>,
     /// Lengths that may be all the metadata servers know.
     told: BTreeSet<u64>,
+    /// The next opener takes the length from the data, so it may also lie between those of `sizes`.
+    is_recovered: bool,
     /// How many bytes have been compared.
     pub compared: u64,
 }
@@ -52,6 +54,7 @@ impl FileModel {
             before: Vec::new(),
             sizes: BTreeSet::from([0]),
             told: BTreeSet::new(),
+            is_recovered: false,
             compared: 0,
         }
     }
@@ -178,6 +181,12 @@ impl FileModel {
         self.sizes.extend(told);
     }
 
+    /// As [`Self::writer_gone`], but the file keeps every byte that is certainly there and is not zero.
+    pub fn appends_recovered(&mut self) {
+        self.writer_gone();
+        self.is_recovered = true;
+    }
+
     /// All replicas lost power before anybody synchronised, and nobody sends again what they lost.
     pub fn may_fall_back(&mut self) {
         for layer in std::mem::take(&mut self.before) {
@@ -186,12 +195,20 @@ impl FileModel {
         }
     }
 
-    fn narrow(&mut self, what: &str, fits: impl Fn(u64) -> bool) -> Result<(), String> {
-        if self.sizes.iter().all(|size| fits(*size)) {
-            return Ok(());
-        }
+    fn recovered_sizes(&self, seen: &RangeInclusive<u64>) -> BTreeSet<u64> {
+        let shortest = self.sizes.first().copied().expect("a file has a length");
+        let is_kept = |at: &u64| self.bytes[*at as usize] != 0 && !self.unsure[*at as usize];
+        let kept = (shortest..self.longest()).rfind(is_kept).map_or(shortest, |last| last + 1);
+        let from = kept.max(*seen.start());
+        let to = self.longest().min(*seen.end());
+        if from <= to { BTreeSet::from([from, to]) } else { BTreeSet::new() }
+    }
+
+    fn narrow(&mut self, what: &str, seen: RangeInclusive<u64>) -> Result<(), String> {
         let longest = self.longest();
-        let sizes: BTreeSet<u64> = self.sizes.iter().copied().filter(|size| fits(*size)).collect();
+        let sizes =
+            if self.is_recovered { self.recovered_sizes(&seen) } else { self.sizes.range(seen).copied().collect() };
+        self.is_recovered &= sizes.len() != 1;
         if sizes.is_empty() {
             return Err(format!("{what}, but the length is one of {:?}", self.sizes));
         }
@@ -209,7 +226,7 @@ impl FileModel {
     /// # Errors
     /// When it cannot be so.
     pub fn size_seen(&mut self, seen: u64) -> Result<(), String> {
-        self.narrow(&format!("the length is said to be {seen}"), |size| size == seen)
+        self.narrow(&format!("the length is said to be {seen}"), seen..=seen)
     }
 
     /// A read of `asked` bytes returned `data`.
@@ -219,7 +236,8 @@ impl FileModel {
     pub fn read(&mut self, offset: u64, asked: u64, data: &[u8]) -> Result<(), String> {
         let end = offset + data.len() as u64;
         let what = format!("a read of {asked} bytes at {offset} returned {}", data.len());
-        self.narrow(&what, |size| size.saturating_sub(offset).min(asked) == data.len() as u64)?;
+        let shortest = if data.is_empty() { 0 } else { end };
+        self.narrow(&what, shortest..=if data.len() as u64 == asked { u64::MAX } else { end })?;
         self.compared += data.len() as u64;
         let range = offset as usize..end as usize;
         if self.bytes[range.clone()] == *data {
@@ -287,6 +305,24 @@ mod tests {
         file.synchronised();
         file.may_fall_back();
         file.read(0, 3, b"one").unwrap_err();
+    }
+
+    #[test]
+    fn a_recovered_length_lacks_only_zeros_and_what_the_replicas_have_lost() {
+        let mut file = FileModel::new(100);
+        file.written(0, b"one");
+        file.synchronised();
+        file.written(3, b"two\0");
+        file.appends_recovered();
+        file.size_seen(5).unwrap_err();
+        file.read(0, 6, b"onetwo").unwrap();
+        file.size_seen(6).unwrap();
+        file.synchronised();
+        file.written(6, b"six");
+        file.appends_recovered();
+        file.may_fall_back();
+        file.size_seen(5).unwrap_err();
+        file.size_seen(7).unwrap();
     }
 
     #[test]

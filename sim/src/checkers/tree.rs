@@ -133,7 +133,7 @@ impl History {
         self.nodes[file.0].synced == self.nodes[file.0].versions.len() - 1
     }
 
-    /// An fsync of a file has succeeded. `was_synced` is what [`History::is_synced`] said when the file was opened: the
+    /// An fsync or a durable close has succeeded. `was_synced` is what [`History::is_synced`] said when the file was opened: the
     /// descriptor does not report what was lost before that.
     pub fn note_file_sync(&mut self, file: NodeIndex, was_synced: bool) {
         let is_ordered = !self.is_in(Doubt::Unordered);
@@ -280,7 +280,10 @@ impl History {
     fn has_size(&self, file: NodeIndex, versions: &[Vec<u8>], size: usize) -> Result<(), String> {
         let sizes: Vec<usize> = versions.iter().map(Vec::len).collect();
         let wrong = || format!("{:?} has {size} bytes instead of one of {sizes:?}", self.inode(file));
-        if sizes.contains(&size) { Ok(()) } else { Err(wrong()) }
+        // The size that is recovered after a dead writer lacks the zeros at the end.
+        let is_recovered =
+            |version: &Vec<u8>| size == version.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+        if sizes.contains(&size) || versions.iter().skip(1).any(is_recovered) { Ok(()) } else { Err(wrong()) }
     }
 
     fn check_content_from(&self, begun: &Begun, moment: usize, file: NodeIndex, content: &[u8]) -> Result<(), String> {
@@ -289,9 +292,9 @@ impl History {
             return Ok(());
         }
         self.has_size(file, versions, content.len())?;
-        // Writes are not atomic. Zeros are left by a truncation under way, and by a size that has outlived its data.
-        let may_have_holes = versions.windows(2).any(|pair| pair[1].len() < pair[0].len())
-            || [Doubt::Unordered, Doubt::Unflushed].into_iter().any(|doubt| self.applies(doubt, begun));
+        // Writes are not atomic. Zeros are left by a truncation under way, and by a lost change before a later one.
+        let may_have_holes =
+            versions.windows(2).any(|pair| pair[1].len() < pair[0].len()) || self.applies(Doubt::Unordered, begun);
         let past_end = may_have_holes.then_some(0);
         let is_known = |at: usize| versions.iter().any(|it| it.get(at).copied().or(past_end) == Some(content[at]));
         (0..content.len()).find(|at| !is_known(*at)).map_or(Ok(()), |at| {

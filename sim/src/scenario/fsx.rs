@@ -90,6 +90,11 @@ struct SimFile {
     found: Vec<String>,
     /// Nothing is drawn any more.
     at_rest: bool,
+    /// It was written under the present lease and handle, so a close flushes it.
+    has_changes: bool,
+    recovers_appends: bool,
+    /// Its writer has gone since it was opened. Without a lease, `stat` shows a length that is not recovered yet.
+    awaits_recovery: bool,
 }
 
 /// Answers: file, generation, outcome.
@@ -102,11 +107,21 @@ pub(super) struct Fsx {
     mounts: Vec<Option<Mount>>,
     answers: Answers,
     operations: u64,
+    /// In the other runs, the data of a dead writer past the end is zeroed.
+    recovers_appends: bool,
 }
 
 impl Fsx {
-    pub fn new(rng: Rng) -> Self {
-        Self { rng, files: Vec::new(), mounts: Vec::new(), answers: Answers::default(), operations: 0 }
+    pub fn new(mut rng: Rng) -> Self {
+        let recovers_appends = rng.chance(1, 2);
+        Self {
+            recovers_appends,
+            rng,
+            files: Vec::new(),
+            mounts: Vec::new(),
+            answers: Answers::default(),
+            operations: 0,
+        }
     }
 
     /// News of a client's core.
@@ -166,6 +181,9 @@ impl Scenario {
                 generation: 0,
                 found: Vec::new(),
                 at_rest: false,
+                has_changes: false,
+                recovers_appends: fsx.recovers_appends,
+                awaits_recovery: false,
             });
         }
         self.loads.iter_mut().for_each(|load| load.know_volumes(self.volumes.len()));
@@ -234,7 +252,7 @@ impl Scenario {
         self.cluster.world.note(format_args!("file {at}, client {client}: {op:?}"));
         let name = file.names[0].clone();
         fsx.mounts.resize_with(fsx.mounts.len().max(client + 1), || None);
-        let files = &fsx.mounts[client].get_or_insert_with(Mount::new).files;
+        let files = &fsx.mounts[client].get_or_insert_with(|| Mount::new(file.recovers_appends)).files;
         let handle = file.handle.map_or(0, |(handle, _)| handle);
         let answers = Rc::clone(&fsx.answers);
         let generation = file.generation;
@@ -314,7 +332,7 @@ impl Scenario {
             }
             News::Lost(volume) => {
                 let Some(index) = index_of(self, volume) else { return Ok(()) };
-                self.fsx.as_mut().expect("a mount has news").files[index].model.writer_gone();
+                self.fsx.as_mut().expect("a mount has news").files[index].writer_gone();
                 self.holder_left(client, index)
             }
         }
@@ -353,6 +371,8 @@ impl Scenario {
         match (op.clone(), ended) {
             (FileOp::Open { writer }, Ended::Opened(handle)) => {
                 file.handle = Some((handle, writer));
+                file.has_changes = false;
+                file.awaits_recovery = false;
                 if !file.at_rest {
                     file.queue.push_back(FileOp::Stat);
                     if file.rng.chance(1, 3) {
@@ -360,11 +380,16 @@ impl Scenario {
                     }
                 }
             }
+            (FileOp::Stat, Ended::Attr(_)) if file.awaits_recovery => {
+                file.queue.push_back(FileOp::Read { offset: 0, len: 1 })
+            }
             (FileOp::Stat, Ended::Attr(attr)) => file.model.size_seen(attr.size).map_err(wrong)?,
             (FileOp::Read { offset, len }, Ended::Data(data)) => {
+                file.awaits_recovery = false;
                 file.model.read(offset, len, &data).map_err(wrong)?;
             }
             (FileOp::Write { offset, data, .. }, Ended::Done) => {
+                file.has_changes = true;
                 file.model.written(offset, &data);
             }
             (FileOp::Truncate { size }, Ended::Attr(attr)) => {
@@ -384,6 +409,10 @@ impl Scenario {
                 self.allowed_loss.flushed(at, since);
             }
             (FileOp::Close, Ended::Done) => {
+                if std::mem::take(&mut file.has_changes) {
+                    file.model.synchronised();
+                    self.allowed_loss.flushed(at, since);
+                }
                 if let (Some((handle, _)), Some(Some(mount))) = (file.handle.take(), fsx.mounts.get(client)) {
                     mount.files.release(handle);
                 }
@@ -406,7 +435,7 @@ impl Scenario {
             *mount = None;
         }
         for file in fsx.files.iter_mut().filter(|file| file.client == client) {
-            file.model.writer_gone();
+            file.writer_gone();
             file.busy = None;
             file.handle = None;
             file.generation += 1;
@@ -458,6 +487,11 @@ impl Scenario {
 }
 
 impl SimFile {
+    fn writer_gone(&mut self) {
+        self.awaits_recovery = self.recovers_appends;
+        if self.recovers_appends { self.model.appends_recovered() } else { self.model.writer_gone() }
+    }
+
     /// An operation failed: it took effect, or did not, or will before anybody else has the file.
     fn failed(&mut self, op: &FileOp) {
         match op {

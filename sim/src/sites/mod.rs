@@ -40,6 +40,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use users::{Guest, Portal};
 
+pub use small_files::promises::{PROMISES, Promise};
+
 /// Seeds from here on run whole processes. The remainder by the number of [`KINDS`] picks the kind.
 pub const SEEDS_FROM: u64 = 6 << 56;
 /// Seeds from here to those of [`crate::overload`] are all of [`Kind::SmallFiles`].
@@ -48,6 +50,8 @@ pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
 pub const SEEDS_PROJECT_FILES_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 54);
 /// From here on, their mounts count under locks.
 pub const SEEDS_COUNTERS_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 55);
+/// From here on, each seed tries one [`Promise`] of a default mount.
+pub const SEEDS_PROMISES_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 53);
 /// From here on, the cluster is filled to its last block and then emptied.
 pub const SEEDS_BRIM_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 54);
 /// From here on, snapshots are taken of a directory whose files are being written.
@@ -555,6 +559,9 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
     }
     if seed >= SEEDS_BRIM_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_brim(!options.faultless)).0;
+    }
+    if seed >= SEEDS_PROMISES_FROM {
+        return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_promises(seed)).0;
     }
     if seed >= SEEDS_COUNTERS_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_counters(seed, !options.faultless)).0;

@@ -203,6 +203,13 @@ fn counters_under_each_kind_of_lock_lose_no_update() {
 }
 
 #[test]
+fn a_default_mount_keeps_what_was_closed_or_appended_and_stops_after_a_lost_lock() {
+    let first = (sites::SEEDS_PROMISES_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(1, 100) * sites::PROMISES.len() as u64;
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
 fn recoveries_falsify_no_file_and_mirrors_stay_equal_in_size() {
     for (from, count) in [(sites::SEEDS_RECOVERY_FROM, size(6, 400)), (sites::SEEDS_MIRROR_SIZES_FROM, size(2, 40))] {
         let first = (from + cairn_testkit::seed(0) % (1 << 48)).to_string();

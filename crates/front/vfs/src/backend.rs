@@ -86,6 +86,11 @@ pub trait Volume {
     /// True when there may be content past the end: see [`LeaseGrant::remains`].
     fn has_remains(&self) -> bool;
 
+    /// True when that content is what the last writer has appended, so that it belongs to the file.
+    fn has_unreported_appends(&self) -> bool {
+        self.has_remains()
+    }
+
     /// Starts an operation; `done` is called exactly once, perhaps before this returns.
     fn submit(&self, op: BlockOp, done: BlockDone);
 
@@ -162,6 +167,11 @@ pub trait Backend {
     /// Waits for changes that were answered before they committed, and reports those that failed.
     fn commit(&self, _inode: InodeId, _what: Commit, done: Done<()>) {
         done(Ok(()));
+    }
+
+    /// True with `async-metadata`, where a close promises nothing.
+    fn defers_closes(&self) -> bool {
+        false
     }
 
     /// How many changes were answered, and have not committed.

@@ -18,7 +18,8 @@ pub(crate) struct Context {
     pub id: u64,
     now_tick: Cell<u64>,
     write_losses: Cell<u64>,
-    is_read_only: Cell<bool>,
+    stays_read_only: Cell<bool>,
+    has_lost_lock: Cell<bool>,
 }
 
 impl Context {
@@ -30,12 +31,16 @@ impl Context {
             id,
             now_tick: Cell::default(),
             write_losses: Cell::default(),
-            is_read_only: Cell::default(),
+            stays_read_only: Cell::default(),
+            has_lost_lock: Cell::default(),
         })
     }
 
     pub fn check(&self) {
-        assert!(!self.is_read_only() || self.settings.read_only_on_lost_lock, "the mount became read-only unasked");
+        assert!(
+            !self.stays_read_only.get() || self.settings.read_only_on_lost_lock,
+            "the mount became read-only unasked"
+        );
     }
 
     /// Seconds since the mount started.
@@ -53,14 +58,23 @@ impl Context {
         self.write_losses.get()
     }
 
-    /// True after a lock was lost, with [`Settings::read_only_on_lost_lock`].
+    /// True while a program has a lost lock. With [`Settings::read_only_on_lost_lock`] it stays so.
     pub fn is_read_only(&self) -> bool {
-        self.is_read_only.get()
+        self.has_lost_lock.get() || self.stays_read_only.get()
     }
 
-    /// Returns true if the mount was writable until now.
+    /// Makes the mount read-only for good. Returns true the first time.
     pub fn make_read_only(&self) -> bool {
-        !self.is_read_only.replace(true)
+        !self.stays_read_only.replace(true)
+    }
+
+    /// True if the mount will accept changes again once the lost locks are released.
+    pub fn awaits_lost_lock(&self) -> bool {
+        self.has_lost_lock.get() && !self.stays_read_only.get()
+    }
+
+    pub fn set_has_lost_lock(&self, has_lost_lock: bool) {
+        self.has_lost_lock.set(has_lost_lock);
     }
 
     /// Records that unflushed writes may have been lost.

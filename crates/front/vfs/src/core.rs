@@ -105,7 +105,7 @@ pub struct Settings {
     pub checks_permissions: bool,
     /// Writes are forwarded to a mount that has the file open for writing, instead of waiting for it.
     pub shared: bool,
-    /// Nothing may be changed any more once a lock was lost.
+    /// After a lock was lost, the mount stays read-only even when that lock is released.
     pub read_only_on_lost_lock: bool,
     /// Allocated blocks are counted instead of estimated. That needs a tokio runtime.
     pub counts_blocks: bool,
@@ -337,7 +337,7 @@ impl Core {
     /// How long the kernel may cache that a name leads to an inode, or to none. Programs on several mounts create,
     /// replace and remove files under a lock, so no name may be outdated. `shared` does not rely on timing for that.
     pub fn name_ttl(&self, parent: InodeId, name: &[u8], found: Option<(InodeId, InodeKind)>) -> Duration {
-        if let Some(ttl) = snapshots::name_ttl(self, parent, name) {
+        if let Some(ttl) = snapshots::name_ttl(self, parent, name, found.map(|(inode, _)| inode)) {
             return ttl;
         }
         let kind = found.map(|(_, kind)| kind);

@@ -1,7 +1,7 @@
 //! File semantics over a cluster's namespace, for the FUSE and NFS front ends.
 //!
 //! [`core::Core`] holds the state of one mount on the client's thread, and [`ops`] has its operations. Start at
-//! [`file::table`], whose invariants F1 to F6 govern the leases of open files.
+//! [`file::table`], whose invariants F1 to F8 govern the leases of open files.
 //!
 //! The operations are functions of the core. Those of several steps are `async fn`, which `operation` runs. The core
 //! consists of parts with private state. Each holds only the parts that it uses, and those are below it:

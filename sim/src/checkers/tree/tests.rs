@@ -68,7 +68,8 @@ fn a_power_cut_takes_only_what_was_not_synced() {
         history.note_file_sync(a, true);
         passes_audit(history, &[Doubt::Uncommitted, Doubt::Unflushed], files)
     };
-    assert!(after_cut(&[("a", "aa"), ("b", "\0\0")]));
+    assert!(after_cut(&[("a", "aa"), ("b", "")]));
+    assert!(!after_cut(&[("a", "aa"), ("b", "\0\0")]));
     assert!(!after_cut(&[("a", "aa"), ("b", "aa")]));
     assert!(!after_cut(&[("a", "")]));
     assert!(!after_cut(&[]));

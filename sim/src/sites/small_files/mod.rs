@@ -8,6 +8,7 @@ mod counters;
 mod kernel;
 mod mount;
 pub(super) mod projects;
+pub(super) mod promises;
 mod reader;
 mod recovery;
 mod snapshots;

@@ -193,7 +193,11 @@ impl Turn<'_> {
             }
         }
         self.history().begin_close(file);
-        open.close().await
+        open.close().await?;
+        if !self.mount.is_async {
+            self.history().note_file_sync(file, was_synced);
+        }
+        Ok(())
     }
 }
 

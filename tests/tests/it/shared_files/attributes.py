@@ -69,6 +69,7 @@ for flag in "ia":
         fails(errno.EPERM, os.truncate, f"{p}/f", 1)
         fails(errno.EPERM, os.unlink, f"{p}/f")
         fails(errno.EPERM, os.chmod, f"{p}/f", 0o777)
+        fails(errno.EPERM, os.utime, f"{p}/f", (1, 1))
         fails(errno.EPERM, os.link, f"{p}/f", f"{p}/link")
         fails(errno.EPERM, os.rename, f"{p}/f", f"{p}/moved")
         fails(errno.EPERM, os.rename, f"{p}/other", f"{p}/f")

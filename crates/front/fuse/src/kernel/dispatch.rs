@@ -9,6 +9,7 @@ use crate::kernel::convert::{
 };
 use crate::kernel::lock_bursts::LockBursts;
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
+use crate::kernel::removed_dirs::removal_reply;
 use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
@@ -33,7 +34,7 @@ use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_vfs::ops::{space, unnamed};
 use cairn_vfs::snapshots::{is_in_snapshot, shown_attr, shown_number};
-use cairn_wire::mds::{Attr, InodeKind, NAME_MAX, RenameMode, SetAttr};
+use cairn_wire::mds::{InodeKind, NAME_MAX, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
@@ -54,6 +55,8 @@ const WRITE_SIZE_MAX: u32 = 1 << 20;
 const BACKGROUND_MAX: u16 = 256;
 /// Inode numbers are never reused. Only [`cairn_vfs::kernel::writeback`] hands out other generations.
 const GENERATION: Generation = Generation(0);
+/// From `linux/fuse.h`; `fuser` lacks it. Without it, the kernel does not pass sync(2) and syncfs(2) on.
+const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 /// Stands for the user or group of a request that names none, and has no rights.
 const NO_ID: u32 = u32::MAX;
 
@@ -304,6 +307,7 @@ impl Filesystem for Kernel {
         if !writes_as_guest {
             let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         }
+        let _ = config.add_capabilities(FUSE_HAS_SYNCFS);
         let _ = config.set_max_write(WRITE_SIZE_MAX);
         let _ = config.set_max_background(BACKGROUND_MAX);
         // The kernel offers what the mount's backing device is set to; the mount raises that afterwards.
@@ -376,6 +380,9 @@ impl Filesystem for Kernel {
             mtime_ns: mtime.map(time_or_now),
             ..SetAttr::default()
         };
+        // With `writeback`, the kernel sends its own modification time too. It names no access time then.
+        let is_chosen = |time| matches!(time, Some(TimeOrNow::SpecificTime(_)));
+        let has_chosen_time = size.is_none() && (is_chosen(atime) || (is_chosen(mtime) && !self.writeback));
         let by = ChangedBy { handle: handle.map(|handle| handle.0), credentials: credentials_of(request) };
         let caller = caller_of(request);
         self.run(move |core| {
@@ -387,7 +394,9 @@ impl Filesystem for Kernel {
                 attr_reply(&owner, reply)(result);
             };
             let set = if core.repeats_cached_mtime(id(core, inode), &set) { SetAttr::default() } else { set };
-            core.setattr_unless_protected(id(core, inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+            let change =
+                if has_chosen_time { Core::set_times_unless_protected } else { Core::setattr_unless_protected };
+            change(core, id(core, inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -453,15 +462,8 @@ impl Filesystem for Kernel {
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
         let removed = Arc::clone(&self.connection.removed);
-        let reply = move |result: Result<Attr, Errno>| match result {
-            Ok(attr) => {
-                removed.enter(file_attr(&attr));
-                reply.ok();
-            }
-            Err(errno) => reply.error(code(errno)),
-        };
         let caller = caller_of(request);
-        self.run(move |core| core.rmdir(id(core, parent), name, core.answer_to(caller, Box::new(reply))));
+        self.run(move |core| core.rmdir(id(core, parent), name, core.answer_to(caller, removal_reply(removed, reply))));
     }
 
     fn symlink(
@@ -503,15 +505,21 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let new_name = bytes(new_name);
         let caller = caller_of(request);
-
+        let removed = Arc::clone(&self.connection.removed);
         self.run(move |core| {
             let old = EntryName { parent: id(core, parent), name };
             let new = EntryName { parent: id(core, new_parent), name: new_name };
-            let done = core.answer_to(caller, empty_reply(reply));
-            match whiteout_owner {
-                Some(owner) => core.rename_leaving_whiteout(old, new, mode, owner.uid, owner.gid, done),
-                None => core.rename(old, new, mode, done),
+            if let Some(Owner { uid, gid }) = whiteout_owner {
+                return core.rename_leaving_whiteout(
+                    old,
+                    new,
+                    mode,
+                    uid,
+                    gid,
+                    core.answer_to(caller, empty_reply(reply)),
+                );
             }
+            core.rename_over(old, new, mode, core.answer_to(caller, removal_reply(removed, reply)));
         });
     }
 
@@ -788,6 +796,11 @@ impl Filesystem for Kernel {
     fn fsyncdir(&self, request: &Request, inode: INodeNo, _handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let caller = caller_of(request);
         self.run(move |core| core.sync(id(core, inode), core.answer_to(caller, empty_reply(reply))));
+    }
+
+    fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
+        let caller = caller_of(request);
+        self.run(move |core| core.sync_all(core.answer_to(caller, empty_reply(reply))));
     }
 
     fn statfs(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {

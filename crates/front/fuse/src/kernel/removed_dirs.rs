@@ -4,11 +4,13 @@
 //! files need no such cache, because the metadata servers keep them while they are open (see
 //! [`cairn_vfs::file::table`]).
 
-use super::convert::{BLOCK_SIZE, absent_attr};
+use super::convert::{BLOCK_SIZE, absent_attr, code, file_attr};
 use cairn_stdx::FixedMap;
-use fuser::{FileAttr, FileType, INodeNo};
+use cairn_vfs::core::Done;
+use cairn_wire::mds::Attr;
+use fuser::{FileAttr, FileType, INodeNo, ReplyEmpty};
 use serde::{Deserialize, Serialize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 /// The last attributes of each, until the kernel forgets it.
@@ -28,13 +30,26 @@ pub(crate) struct RemovedDirectory {
     times: [SystemTime; 3],
 }
 
+/// The reply to a request that may remove a directory.
+pub(crate) fn removal_reply<T: Into<Option<Attr>>>(removed: Arc<Removed>, reply: ReplyEmpty) -> Done<T> {
+    Box::new(move |result| match result {
+        Ok(directory) => {
+            if let Some(attr) = directory.into() {
+                removed.enter(file_attr(&attr));
+            }
+            reply.ok();
+        }
+        Err(errno) => reply.error(code(errno)),
+    })
+}
+
 impl Removed {
     fn map(&self) -> MutexGuard<'_, FixedMap<u64, FileAttr>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A directory was removed.
-    pub fn enter(&self, attr: FileAttr) {
+    fn enter(&self, attr: FileAttr) {
         self.map().insert(attr.ino.0, attr);
     }
 

@@ -99,7 +99,36 @@ fn a_mount_that_has_lost_a_lock_can_be_told_to_change_nothing_more() {
     let path = a.path().join("other");
     let refused = [data.write_all_at(b"late", 0), fs::write(&path, "late"), fs::remove_file(&path)];
     assert_eq!(refused.map(|it| it.expect_err("refused").raw_os_error()), [Some(libc::EROFS); 3]);
+    drop(lock);
+    assert_eq!(fs::write(&path, "late").expect_err("still refused").raw_os_error(), Some(libc::EROFS));
     assert_eq!(fs::read(path).expect("read"), b"new");
+}
+
+#[test]
+fn a_mount_changes_nothing_until_each_lost_lock_is_released_or_closed() {
+    let Some((cluster, a, _b)) = two("") else { return };
+    let [closed, released] = ["closed", "released"].map(|name| File::create(a.path().join(name)).expect("create"));
+    closed.lock().and(released.lock_shared()).expect("lock");
+    cluster.end_sessions();
+    let path = a.path().join("data");
+    assert_eq!(fs::write(&path, "late").expect_err("refused").raw_os_error(), Some(libc::EROFS));
+    drop(closed);
+    assert_eq!(fs::write(&path, "late").expect_err("one is left").raw_os_error(), Some(libc::EROFS));
+    released.unlock().expect("unlock");
+    // The kernel does not wait for the release of the closed file.
+    let is_refused = |error: io::Error| error.raw_os_error() == Some(libc::EROFS);
+    assert!((0..100_000).any(|_| !fs::write(&path, "new").is_err_and(is_refused)), "it stays read-only");
+    assert_eq!(fs::read(path).expect("read"), b"new");
+}
+
+#[test]
+fn a_directory_that_a_rename_replaces_stays_usable_through_its_descriptor() {
+    let Some((_cluster, a, _b)) = two("") else { return };
+    let [current, next] = ["current", "next"].map(|name| a.path().join(name));
+    fs::create_dir(&current).and(fs::create_dir(&next)).expect("mkdir");
+    let held = File::open(&current).expect("open");
+    fs::rename(&next, &current).expect("rename");
+    assert_eq!(held.metadata().expect("fstat").nlink(), 0);
 }
 
 #[test]
@@ -138,24 +167,20 @@ fn a_file_is_not_cut_off_when_its_lease_was_lost_while_its_end_was_zeroed() {
     assert_eq!(fs::metadata(&here).expect("stat").len(), 11);
 }
 
-/// The name of a file that holds "told", and past that what its writer on the mount `a` never told the size for.
-fn leave_remains(cluster: &Cluster, a: &Path, b: &Path, names: &mut impl Iterator<Item = String>) -> String {
-    // Sizes are told each second: that may come in between, and then nothing is left.
-    let has_remains = |name: &String| {
-        let writer = File::create(a.join(name)).expect("create");
-        writer.write_all_at(b"told", 0).and(writer.sync_all()).expect("write");
-        writer.write_all_at(&[7; 8000], 4).expect("write");
-        cluster.end_sessions();
-        fs::read(b.join(name)).expect("read") == b"told"
-    };
-    names.find(has_remains).expect("a size that was not told")
+/// Writes a file whose writer is gone before it has reported the last size, and returns the content.
+fn leave_remains(cluster: &Cluster, path: &Path) -> Vec<u8> {
+    let writer = File::create(path).expect("create");
+    writer.write_all_at(b"told", 0).and(writer.sync_all()).expect("write");
+    writer.write_all_at(&[7; 8000], 4).expect("write");
+    cluster.end_sessions();
+    [&b"told"[..], &[7; 8000]].concat()
 }
 
 #[test]
 fn a_write_that_lost_its_lease_while_remains_were_zeroed_does_not_wait_for_the_next_holder() {
     let Some((cluster, a, b)) = two("") else { return };
-    let name = leave_remains(&cluster, a.path(), b.path(), &mut (0..100).map(|number| format!("f{number}")));
-    let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join(&name)).expect("open");
+    leave_remains(&cluster, &a.path().join("f"));
+    let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join("f")).expect("open");
     let loser = open(b.path());
     cluster.set_lacking(true);
     let written = std::thread::scope(|scope| {
@@ -172,21 +197,21 @@ fn a_write_that_lost_its_lease_while_remains_were_zeroed_does_not_wait_for_the_n
 }
 
 #[test]
-fn what_a_writer_that_is_gone_left_past_the_end_never_shows() {
+fn what_a_writer_that_is_gone_has_appended_is_kept_and_followed_by_zeros() {
     let Some((cluster, a, b)) = two("") else { return };
     let growths: [fn(&File) -> io::Result<()>; 2] = [|file| file.set_len(9000), |file| file.write_all_at(&[0], 8999)];
-    let mut names = (0..100).map(|number| format!("f{number}"));
-    for grow in growths {
-        let name = leave_remains(&cluster, a.path(), b.path(), &mut names);
+    for (grow, name) in growths.into_iter().zip(["truncated", "written"]) {
+        let mut written = leave_remains(&cluster, &a.path().join(name));
         // Nobody waits for copies who does not write.
         cluster.set_lacking(true);
-        let next = OpenOptions::new().write(true).open(b.path().join(&name)).expect("open");
-        assert_eq!(fs::read(b.path().join(&name)).expect("read"), b"told");
+        let next = OpenOptions::new().write(true).open(b.path().join(name)).expect("open");
+        assert!(fs::read(b.path().join(name)).expect("read") == written, "the appended data is lost");
         cluster.set_lacking(false);
         grow(&next).expect("it grows");
         drop(next);
-        let content = fs::read(a.path().join(&name)).expect("read");
-        assert!(content == [&b"told"[..], &[0; 8996]].concat(), "it has grown over something else than zeros");
+        let content = fs::read(a.path().join(name)).expect("read");
+        written.resize(9000, 0);
+        assert!(content == written, "it has grown over something else than zeros");
     }
 }
 

@@ -154,6 +154,11 @@ impl Session<'_> {
         } else if atime_ns.or(mtime_ns).is_some() && !self.owns(object) {
             self.require(object, WRITE).await?;
         }
+        // The metadata servers cannot tell a chosen time from the present one, which an append-only inode takes.
+        let files = self.changing()?;
+        if is_time_given && completion(|done| files.flags(object.inode, done)).await? != 0 {
+            return Err(Errno::EPERM.into());
+        }
         let set = SetAttr { mode, uid, gid, size, atime_ns, mtime_ns, ..SetAttr::default() };
         self.set(object.inode, set).await
     }

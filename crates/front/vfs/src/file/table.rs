@@ -29,10 +29,13 @@
 //!   a writable handle exists that was opened after the last loss: that open was answered after the kernel had
 //!   invalidated all older pages. Before Linux 6.16 the writeback of those pages can arrive even later, so there it is
 //!   accepted only through such a handle.
-//! - F6: everything past EOF is zero, so a file can grow without a write. A dead writer may have written beyond the
-//!   size that it reported. This stale data past EOF (`remains`) is zeroed before the next change, so readers never
-//!   wait for it. If the end of the file is lost or damaged, the change proceeds without zeroing and the next lease
-//!   tries again.
+//! - F6: everything past EOF is zero, so a file can grow without a write. A dead writer, or the source of a clone, may
+//!   have written beyond the recorded size (`remains`). What F8 does not take into the file is stale, and is zeroed
+//!   before the next change. If the end of the file is lost or damaged, the change proceeds without zeroing and the
+//!   next lease tries again.
+//! - F7: a size is sent to the metadata servers only after the changes before it are durable.
+//! - F8: the first exclusive lease after a dead writer extends the file over what that writer has appended, before it
+//!   serves any operation.
 
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};

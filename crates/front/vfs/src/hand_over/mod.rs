@@ -37,6 +37,8 @@ pub enum Obstacle {
     Deleted(InodeId),
     #[error("writes may have been lost, and no fsync has reported that yet")]
     UnreportedLoss,
+    #[error("a program has lost a lock, and has not released it yet")]
+    LostLock,
     #[error("the kernel caches too many of its inodes; write 2 to /proc/sys/vm/drop_caches")]
     TooManyInodes,
     #[error("it has no session to pass on")]

@@ -73,6 +73,9 @@ fn check_possible(core: &Core) -> Result<(), Obstacle> {
     if has_loss || core.leases.has_doubts() || core.snapshots.attempts.has_failures() {
         return Err(Obstacle::UnreportedLoss);
     }
+    if core.context.awaits_lost_lock() {
+        return Err(Obstacle::LostLock);
+    }
     if core.snapshots.has_private_numbers() {
         return Err(Obstacle::SnapshotNumbers);
     }

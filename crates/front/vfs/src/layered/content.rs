@@ -7,7 +7,6 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_export::{Error, FileHolder};
 use cairn_types::{Reserve, VolumeId};
-use cairn_wire::mds::file_layers::FileLayers;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{LeaseMode, MdsError};
 use std::cell::{Cell, RefCell};
@@ -72,6 +71,15 @@ enum Stored {
     Layered(cairn_export::Volume),
 }
 
+/// What may lie past the recorded end of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tail {
+    Zeros,
+    /// Perhaps what the source of a clone was given after its size was taken.
+    Stale,
+    Appends,
+}
+
 struct Shared {
     files: Rc<Files>,
     file: VolumeId,
@@ -80,7 +88,7 @@ struct Shared {
     first_lease: Cell<Option<LocalVolume>>,
     hooks: Hooks,
     read_only: bool,
-    has_remains: bool,
+    tail: Tail,
     size: Cell<u64>,
     /// The file has no data from here on.
     data_end: Cell<u64>,
@@ -105,25 +113,26 @@ impl FileContent {
         volume.on_lost(move || lost.lose());
         let file = volume.id();
         let size = volume.size();
-        let has_remains = volume.has_remains();
-        Rc::new(Self(Shared::new(files, file, Stored::Plain(volume), size, has_remains, hooks)))
+        let tail = if volume.has_remains() { Tail::Appends } else { Tail::Zeros };
+        Rc::new(Self(Shared::new(files, file, Stored::Plain(volume), size, tail, hooks)))
     }
 
     pub(super) fn layered(
         files: &Rc<Files>,
         file: VolumeId,
         volume: cairn_export::Volume,
-        layers: &FileLayers,
+        size: u64,
+        tail: Tail,
         hooks: Hooks,
     ) -> Rc<dyn Volume> {
-        let shared = Shared::new(files, file, Stored::Layered(volume.clone()), layers.size, layers.remains, hooks);
+        let shared = Shared::new(files, file, Stored::Layered(volume.clone()), size, tail, hooks);
         shared.watch(&volume);
         Rc::new(Self(shared))
     }
 }
 
 impl Shared {
-    fn new(files: &Rc<Files>, file: VolumeId, stored: Stored, size: u64, has_remains: bool, hooks: Hooks) -> Rc<Self> {
+    fn new(files: &Rc<Files>, file: VolumeId, stored: Stored, size: u64, tail: Tail, hooks: Hooks) -> Rc<Self> {
         let read_only = match &stored {
             Stored::Plain(volume) => volume.read_only(),
             Stored::Layered(volume) => volume.read_only(),
@@ -135,7 +144,7 @@ impl Shared {
             first_lease: Cell::new(None),
             hooks,
             read_only,
-            has_remains,
+            tail,
             size: Cell::new(size),
             data_end: Cell::new(size),
             in_flight: Cell::new(0),
@@ -351,7 +360,11 @@ impl Volume for FileContent {
     }
 
     fn has_remains(&self) -> bool {
-        self.0.has_remains
+        self.0.tail != Tail::Zeros
+    }
+
+    fn has_unreported_appends(&self) -> bool {
+        self.0.tail == Tail::Appends
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {

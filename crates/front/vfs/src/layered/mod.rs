@@ -13,6 +13,7 @@ use cairn_types::VolumeId;
 use cairn_wire::mds::ask::{self, Request as _};
 use cairn_wire::mds::file_layers::FileLayers;
 use cairn_wire::mds::{LeaseMode, MdsError};
+use content::Tail;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -110,8 +111,8 @@ impl Files {
                 Some(reason) => return done(Err(OpenFailure::NoKey(reason))),
                 // Only a writer can freeze the content, or check whether earlier writes have survived.
                 None => {
-                    self.open_layers(file, mode == LeaseMode::Shared && !layers.has_cut && !self.is_doubtful(file))
-                        .await
+                    let read_only = mode == LeaseMode::Shared && !layers.has_cut && !self.is_doubtful(file);
+                    self.open_layers(file, read_only, &layers).await
                 }
             },
             Err(error) => Err(error),
@@ -125,11 +126,34 @@ impl Files {
         }
     }
 
-    async fn open_layers(self: &Rc<Self>, file: VolumeId, read_only: bool) -> Result<Rc<dyn Volume>, Error> {
+    /// `before` is what the metadata servers said before the lease was requested.
+    async fn open_layers(
+        self: &Rc<Self>,
+        file: VolumeId,
+        read_only: bool,
+        before: &FileLayers,
+    ) -> Result<Rc<dyn Volume>, Error> {
         let hooks = content::Hooks::default();
-        let volume = self.cluster().open_file(file, read_only, Box::new(hooks.clone())).await?;
+        let open = async |read_only| self.cluster().open_file(file, read_only, Box::new(hooks.clone())).await;
+        let mut volume = open(read_only).await?;
         // Only under the lease is the size certain.
-        let layers = self.layers(file).await?;
-        Ok(FileContent::layered(self, file, volume, &layers, hooks))
+        let mut layers = self.layers(file).await?;
+        // A clone has the flag from its start. The grant that follows a dead writer raises it.
+        let mut tail = match (before.remains, layers.remains) {
+            (_, false) => Tail::Zeros,
+            (true, true) => Tail::Stale,
+            (false, true) => Tail::Appends,
+        };
+        if tail == Tail::Appends && read_only {
+            // Only a writer can store the size, and this host may have no right to be one.
+            volume.close().await?;
+            volume = match open(false).await {
+                Ok(writable) => writable,
+                Err(_) => open(true).await?,
+            };
+            layers = self.layers(file).await?;
+            tail = if layers.remains { tail } else { Tail::Zeros };
+        }
+        Ok(FileContent::layered(self, file, volume, layers.size, tail, hooks))
     }
 }

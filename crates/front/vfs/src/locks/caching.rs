@@ -112,7 +112,9 @@ impl Locks {
         // Without the lease, each lock must invalidate what the kernel has cached.
         let has_lease = self.files.get(inode).is_some_and(|file| file.is_held());
         let cached = self.cached_spans(locks);
-        if has_lease && !cached.is_empty() && self.context.backend.is_served() {
+        // The release of a lost lock must be seen here.
+        let is_lost = self.lost.borrow().contains_key(&inode);
+        if has_lease && !is_lost && !cached.is_empty() && self.context.backend.is_served() {
             self.read_locks.borrow().lend(inode, table.clone(), cached.to_vec());
         }
     }

@@ -8,6 +8,7 @@ mod cache;
 mod caching;
 mod cluster;
 mod hand_over;
+mod lost;
 mod read_locks;
 mod recall;
 mod table;
@@ -72,6 +73,8 @@ pub(crate) struct Locks {
     listener: Cell<Listener>,
     read_locks: RefCell<ReadLocks>,
     waiters: hand_over::Waiters,
+    /// The locks that have ended with a session, and that their programs have not released.
+    lost: RefCell<BTreeMap<InodeId, Table>>,
 
     context: Rc<Context>,
     files: Rc<FileTable>,
@@ -99,6 +102,7 @@ impl Locks {
             listener: Cell::default(),
             read_locks: RefCell::default(),
             waiters: hand_over::Waiters::default(),
+            lost: RefCell::default(),
             context: Rc::clone(context),
             files: Rc::clone(files),
             handles: Rc::clone(handles),
@@ -110,6 +114,8 @@ impl Locks {
     }
 
     pub fn check(&self) {
+        let has_lost_lock = !self.lost.borrow().is_empty();
+        assert!(has_lost_lock || !self.context.awaits_lost_lock(), "the mount would stay read-only without a reason");
         for (inode, locks) in self.locked_files.0.borrow().iter().take(CHECKED_MAX) {
             let granted = locks.granted.borrow();
             if let Some(newest) = granted.0.last() {
@@ -279,7 +285,7 @@ impl Locks {
                     self.set_locks(locks, &mut table, new);
                     if self.session.get() != session {
                         // The lock may have ended with that session, and the reclaim may still wait for its turn.
-                        self.fail_lock_holders(&table);
+                        self.note_lost(inode, &table);
                     }
                     return Ok(None);
                 };
@@ -295,11 +301,14 @@ impl Locks {
 
     /// Releases locks, after other mounts can see the size of the file.
     pub fn unlock(self: &Rc<Self>, inode: InodeId, which: Unlock, done: Done<()>) {
+        self.release_lost(inode, which);
         if !self.locked_files.0.borrow().contains_key(&inode) {
             return done(Ok(()));
         }
         self.on_locks(inode, done, async move |this: &Rc<Self>, locks: &FileLocks| {
             let mut table = locks.table.lock().await;
+            // An earlier request may have found the locks lost meanwhile.
+            this.release_lost(inode, which);
             let new = without(&table, which);
             this.notifier.write_back_before_unlock(inode, &table, &new).await;
             // Whoever wants a cached read lock recalls it first, and that publishes the writes.
@@ -340,17 +349,17 @@ impl Locks {
         stored
     }
 
-    /// The session has ended, and its records with it. Writers that held a lock fail from now on, because another mount
-    /// may have had it in between. The locks that are still free are taken again.
+    /// The session has ended, and its records with it. Its locks count as lost, because another mount may have had
+    /// them in between. The locks that are still free are taken again.
     pub fn reclaim(self: &Rc<Self>) {
         self.session.set(self.session.get() + 1);
         let inodes: Vec<InodeId> = self.locked_files.0.borrow().keys().copied().collect();
         for inode in inodes {
             let locks = self.of_file(inode);
-            self.fail_lock_holders(&locks.granted.borrow());
+            self.note_lost(inode, &locks.granted.borrow());
             self.on_locks(inode, Box::new(|_| ()), async move |this: &Rc<Self>, locks: &FileLocks| {
                 let mut table = locks.table.lock().await;
-                this.fail_lock_holders(&table);
+                this.note_lost(inode, &table);
                 let kept = this.store_free_locks(inode, &table).await?;
                 locks.cache.borrow_mut().set_exact();
                 if kept != *table {
@@ -382,16 +391,6 @@ impl Locks {
         };
         let Ok(stored) = self.store_more_locks(inode, &none, &choose).await? else { return Ok(none) };
         Ok(Table(table.0.iter().filter(|lock| stored.locks.contains(&lock.span)).copied().collect()))
-    }
-
-    fn fail_lock_holders(&self, table: &Table) {
-        if self.context.settings.read_only_on_lost_lock && !table.0.is_empty() && self.context.make_read_only() {
-            self.context
-                .log
-                .line(format_args!("a lock was lost; this mount changes nothing until it is mounted again"));
-        }
-        let handles = table.0.iter().filter_map(|lock| self.handles.get(lock.handle).ok());
-        handles.for_each(|handle| handle.has_lost_locks.set(!cairn_stdx::planted!("writer_outlives_its_lock")));
     }
 }
 

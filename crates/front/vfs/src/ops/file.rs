@@ -1,6 +1,6 @@
 //! Operations on open files: open, read, write, flush, fsync and release.
 
-use crate::backend::Overwrites;
+use crate::backend::{Commit, Overwrites};
 use crate::convert::of_inode;
 use crate::core::{Core, Done};
 use crate::file::table::{File, Waiter};
@@ -11,11 +11,17 @@ use crate::operation::{self, callback, until};
 use crate::ops::read::{self, Target};
 use crate::ops::write;
 use crate::sharing::FORWARD;
-use crate::{Errno, snapshots};
+use crate::snapshots::settling::{flush_file, is_unsettled};
+use crate::{Errno, completion, snapshots, spawn_operation};
 use cairn_env::Buf;
+use cairn_env_real::runtime::Tasks;
+use cairn_stdx::planted;
 use cairn_types::InodeId;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use std::rc::Rc;
+
+/// The client limits its concurrent calls, and other work needs some of them.
+const SYNCS_IN_FLIGHT_MAX: usize = 64;
 
 /// The reply to an open.
 pub struct Opened {
@@ -159,14 +165,21 @@ impl Core {
         });
     }
 
-    /// Makes the size and times visible to other mounts when a descriptor is closed. It does not mark the handle as
-    /// used, because child processes close every descriptor that they inherit.
+    /// Makes the content, size and times durable when a descriptor is closed. With `async-metadata` it only makes them
+    /// visible to other mounts. Child processes close every descriptor that they inherit, so it neither marks the
+    /// handle as used nor takes an error away from `fsync`.
     pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
         operation::start(self, done, async move |core| {
             let handle = core.handles.get_unfenced(number)?;
             let file = &handle.file;
+            // What a guest forwards is durable already.
+            let has_unflushed = handle.writer && file.is_exclusive() && file.writes.needs_flush();
+            if has_unflushed && !core.backend.defers_closes() && !planted!("close_does_not_flush") {
+                core.io.flush(file).await?;
+            }
             until(|then| core.blocks.count_at_close(file, then)).await;
-            core.leases.store_attributes(file).await
+            core.leases.store_attributes(file).await?;
+            if handle.writer && handle.losses.get() != file.writes.losses() { Err(Errno::EIO) } else { Ok(()) }
         });
     }
 
@@ -201,6 +214,27 @@ impl Core {
             let synced = core.sync_file(&file, false).await;
             core.leases.drop_if_unused(&file);
             synced
+        });
+    }
+
+    /// syncfs(2): makes all writes and all deferred changes durable. The errors of a file are kept for its `fsync`.
+    pub fn sync_all(self: &Rc<Self>, done: Done<()>) {
+        spawn_operation(self, done, async |core: Rc<Self>| {
+            let written: Vec<Rc<File>> = core.files.all().values().filter(|file| is_unsettled(file)).cloned().collect();
+            let mut flushes = Tasks::default();
+            let mut outcome = Ok(());
+            let mut written = written.into_iter();
+            loop {
+                for file in written.by_ref().take(SYNCS_IN_FLIGHT_MAX - flushes.count()) {
+                    let core = Rc::clone(&core);
+                    flushes.spawn(async move { completion(|done| flush_file(&core, &file, done)).await });
+                }
+                if flushes.count() == 0 {
+                    break;
+                }
+                outcome = outcome.and(flushes.ended().await.unwrap_or(Err(Errno::EIO)));
+            }
+            outcome.and(completion(|done| core.backend.commit(InodeId::ROOT, Commit::Barrier, done)).await)
         });
     }
 

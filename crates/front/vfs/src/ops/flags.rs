@@ -5,9 +5,11 @@
 use crate::convert::of_inode;
 use crate::core::{Core, Done, Stat};
 use crate::file::table::File;
+use crate::operation::{self, callback};
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::Opened;
 use crate::ops::privileges::CAPABILITY;
+use crate::snapshots::is_in_snapshot;
 use crate::{Errno, completion, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr, ask};
@@ -102,6 +104,17 @@ impl Core {
             core.flags(inode, Box::new(decide));
         };
         self.open(inode, open_flags, Box::new(check));
+    }
+
+    /// As [`Core::setattr`], for times that the caller has chosen. An append-only inode takes only the present time,
+    /// which the metadata servers cannot tell from any other.
+    pub fn set_times_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        operation::start(self, done, async move |core| {
+            if !is_in_snapshot(inode) && callback(|done| core.flags(inode, done)).await? != 0 {
+                return Err(Errno::EPERM);
+            }
+            callback(|done| core.setattr(inode, set, by, done)).await
+        });
     }
 
     /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.

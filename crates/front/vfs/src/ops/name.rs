@@ -216,6 +216,17 @@ impl Core {
         }
     }
 
+    /// As [`Core::rename`]. Returns the last attributes of a directory that it has replaced. The kernel has just looked
+    /// the new name up, so that is mostly known without a call.
+    pub fn rename_over(self: &Rc<Self>, old: EntryName, new: EntryName, mode: RenameMode, done: Done<Option<Attr>>) {
+        operation::start(self, done, async move |core| {
+            let lookup = ask::Lookup { parent: new.parent, name: new.name.clone() };
+            let replaced = if mode == RenameMode::Replace { core.mds.answer(lookup).await.ok() } else { None };
+            operation::callback(|done| core.rename(old, new, mode, done)).await?;
+            Ok(replaced.filter(|attr| attr.kind == InodeKind::Directory).map(|attr| Attr { nlink: 0, ..attr }))
+        });
+    }
+
     /// Renames, and then leaves a whiteout of overlayfs under the old name. The two steps are not atomic.
     pub fn rename_leaving_whiteout(
         self: &Rc<Self>,

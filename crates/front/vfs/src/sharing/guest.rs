@@ -31,6 +31,9 @@ pub(crate) async fn forward(
     let core = Rc::clone(core);
     let file = Rc::clone(file);
     in_task(async move {
+        if action.changes() && core.context.is_read_only() {
+            return Err(Errno::EROFS);
+        }
         let answer = core.forwarder.forward(&file, action, data).await.transpose()?;
         if answer.is_some() && action.changes() && core.context.settings.is_stateless {
             store_times(&core, &file).await?;

@@ -27,6 +27,9 @@ pub(super) struct Reserved {
 }
 
 pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    if let Some(attr) = repeated_time(shared, &request) {
+        return done(Ok(MdsReply::Attr(attr)));
+    }
     match request {
         MdsRequest::SetAttr { inode, set } => match shared.content(inode) {
             Some(content) => content.set_attributes(set, done),
@@ -44,6 +47,13 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         MdsRequest::CreateWith { .. } => send(shared, request, done),
         _ => send_in_order(shared, request, done),
     }
+}
+
+/// With `writeback`, Linux sets the modification time of a file again after its unlink. That must not end the batch.
+fn repeated_time(shared: &Shared, request: &MdsRequest) -> Option<Attr> {
+    let MdsRequest::SetAttr { inode, set } = request else { return None };
+    let is_repeated = |attr: &Attr| *set == SetAttr { mtime_ns: Some(attr.mtime_ns), ..SetAttr::default() };
+    shared.queue.borrow().removed(*inode).filter(is_repeated)
 }
 
 fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
@@ -464,6 +474,9 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
         Step::Remove { parent, name: name.clone(), inode }
     };
     queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
+    if attr.kind != InodeKind::Directory && attr.nlink == 1 {
+        shared.queue.borrow_mut().note_removed(Attr { nlink: 0, ctime_ns: next_ctime(&attr, changed_at), ..attr });
+    }
     Some(if attr.kind == InodeKind::Directory {
         Attr { nlink: 0, ctime_ns: changed_at.as_nanos(), ..attr }
     } else {

@@ -220,6 +220,10 @@ impl Backend for SmallFiles {
         queue::commit(&self.0, inode, what, done);
     }
 
+    fn defers_closes(&self) -> bool {
+        self.0.options.async_metadata
+    }
+
     fn uncommitted(&self) -> u64 {
         self.0.queue.borrow().len()
     }

@@ -123,12 +123,14 @@ async fn unless_key_is_missing(shared: &Shared, acquired: Acquired) -> Result<Ac
 
 /// A file that has content of its own stays as it is.
 fn wrap(shared: &Rc<Shared>, inode: InodeId, acquired: Acquired) -> Rc<dyn Volume> {
-    let Acquired { ref volume, pointer, .. } = acquired;
+    let Acquired { ref volume, pointer, key } = acquired;
     let is_exclusive = volume.mode() == LeaseMode::Exclusive;
     if is_exclusive {
         shared.cache.borrow_mut().forget_node(inode);
     }
-    if pointer.is_none() && !(is_exclusive && volume.size() == 0) {
+    // An encrypted file that is acquired with its key has no chunks.
+    let may_have_data = volume.size() > 0 || (volume.has_unreported_appends() && key.is_none());
+    if pointer.is_none() && (may_have_data || !is_exclusive) {
         return acquired.volume;
     }
     let content = Content::empty(shared, inode, Some(&acquired));

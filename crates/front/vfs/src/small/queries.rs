@@ -60,7 +60,8 @@ fn cached(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Result<MdsReply, 
             entry(shared, parent, name)?.map_or(Some(Err(MdsError::Posix(libc::ENOENT))), attr)
         }
         MdsRequest::GetAttr { inode } => {
-            attr(inode).or_else(|| Some(Ok(MdsReply::Attr(shared.content(inode)?.attr_if_deleted()?))))
+            let deleted = || shared.queue.borrow().removed(inode).or_else(|| shared.content(inode)?.attr_if_deleted());
+            attr(inode).or_else(|| Some(Ok(MdsReply::Attr(deleted()?))))
         }
         MdsRequest::Parent { inode } => attr(node(shared, inode)?.1.parent),
         MdsRequest::GetXattr { inode, .. } => without_xattrs(inode).map(|_| Err(MdsError::Posix(libc::ENODATA))),

@@ -12,7 +12,7 @@ use cairn_export::packs::{NewRecord, Placed};
 use cairn_stdx::FixedMap;
 use cairn_types::{ClientId, Duration, InodeId, Instant, Timestamp};
 use cairn_wire::mds::small_files::{BATCH_MAX, PackClass, Step, StepDone};
-use cairn_wire::mds::{MdsError, MdsRequest, ask};
+use cairn_wire::mds::{Attr, MdsError, MdsRequest, ask};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -81,6 +81,8 @@ pub(super) struct Queue {
     /// How many changes there are of each inode, and under each lease.
     of_inode: FixedMap<InodeId, u32>,
     of_lease: FixedMap<InodeId, u32>,
+    /// The files that lose their last name by a change in here.
+    removed: FixedMap<InodeId, Attr>,
     errors: BTreeMap<InodeId, Errno>,
     /// The last error of any change. An `fsync` reports it, because it covers all earlier changes.
     unreported: Option<Errno>,
@@ -156,6 +158,16 @@ impl Queue {
         self.of_inode.contains_key(&inode)
     }
 
+    /// Call it after the removal was queued.
+    pub fn note_removed(&mut self, attr: Attr) {
+        self.removed.insert(attr.inode, attr);
+    }
+
+    /// The attributes of a file whose removal is its last change, and has not committed.
+    pub fn removed(&self, inode: InodeId) -> Option<Attr> {
+        self.removed.get(&inode).cloned()
+    }
+
     /// True while a change that was deferred under the lease on this inode has not committed.
     pub fn has_changes_under(&self, inode: InodeId) -> bool {
         self.of_lease.contains_key(&inode)
@@ -192,6 +204,7 @@ pub(super) fn push(shared: &Rc<Shared>, change: Change) {
     let mut queue = shared.queue.borrow_mut();
     for inode in inodes_of(&change.step) {
         *queue.of_inode.entry(inode).or_default() += 1;
+        queue.removed.remove(&inode);
     }
     if let Some(inode) = change.lease {
         *queue.of_lease.entry(inode).or_default() += 1;
@@ -418,6 +431,9 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
         };
         let mut queue = shared.queue.borrow_mut();
         inodes.iter().for_each(|inode| count_down(&mut queue.of_inode, *inode));
+        if !queue.changes(inodes[0]) {
+            queue.removed.remove(&inodes[0]);
+        }
         if let Some(inode) = lease {
             count_down(&mut queue.of_lease, inode);
         }

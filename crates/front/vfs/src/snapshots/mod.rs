@@ -17,7 +17,7 @@ pub(crate) mod gate;
 mod nodes;
 mod numbers;
 pub(crate) mod pause;
-mod settling;
+pub(crate) mod settling;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod tree;
@@ -33,6 +33,7 @@ use crate::quotas::QuotaRetries;
 use cairn_types::InodeId;
 use cairn_wire::mds::ask::Request;
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
+use cairn_wire::mds::small_files::NAME_CACHE_TIME;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 use std::time::Duration;
@@ -90,12 +91,14 @@ pub fn place_of(core: &Core, inode: InodeId) -> Option<Place> {
     core.snapshots.numbers.place(inode)
 }
 
-/// How long the kernel may cache a name, if snapshots decide that. No lease covers their coming and going.
-pub(crate) fn name_ttl(core: &Core, parent: InodeId, name: &[u8]) -> Option<Duration> {
+/// How long the kernel may cache a name, if snapshots decide that. No lease covers their coming and going, so a new one
+/// shows at once, and a deleted one is found for a moment longer.
+pub(crate) fn name_ttl(core: &Core, parent: InodeId, name: &[u8], found: Option<InodeId>) -> Option<Duration> {
+    let briefly = if found.is_some_and(is_in_snapshot) { NAME_CACHE_TIME } else { Duration::ZERO };
     match place_of(core, parent) {
-        Some(place) if place.is_listing() => Some(Duration::ZERO),
+        Some(place) if place.is_listing() => Some(briefly),
         Some(_) => Some(TTL_SHARED),
-        None => (name == SNAPSHOTS_DIRECTORY).then_some(Duration::ZERO),
+        None => (name == SNAPSHOTS_DIRECTORY).then_some(briefly),
     }
 }
 

@@ -17,6 +17,7 @@ use std::rc::Rc;
 #[derive(Default)]
 pub(super) struct Nodes {
     known: RefCell<BTreeMap<Place, SnapshotNode>>,
+    entries: RefCell<BTreeMap<(Place, Vec<u8>), InodeId>>,
     roots: RefCell<BTreeMap<SnapshotId, InodeId>>,
     /// None of them is empty, so a first snapshot shows at once.
     lists: RefCell<BTreeMap<InodeId, Rc<[DirectorySnapshot]>>>,
@@ -25,11 +26,17 @@ pub(super) struct Nodes {
 impl Nodes {
     pub fn clear(&self) {
         self.known.borrow_mut().clear();
+        self.entries.borrow_mut().clear();
         self.roots.borrow_mut().clear();
         self.lists.borrow_mut().clear();
     }
 
-    pub fn put(&self, snapshot: SnapshotId, node: &SnapshotNode) {
+    pub fn put_entry(&self, directory: Place, name: Vec<u8>, node: &SnapshotNode) {
+        self.entries.borrow_mut().insert((directory, name), node.attr.inode);
+        self.put(directory.snapshot, node);
+    }
+
+    fn put(&self, snapshot: SnapshotId, node: &SnapshotNode) {
         self.known.borrow_mut().insert(Place { snapshot, inode: node.attr.inode }, node.clone());
     }
 }
@@ -45,20 +52,11 @@ pub(super) async fn ask<R: Request>(snapshots: &Snapshots, request: R) -> Result
     }
 }
 
-/// Makes a request that a node of `snapshot` answers.
-pub(super) async fn ask_node(
-    snapshots: &Snapshots,
-    snapshot: SnapshotId,
-    request: impl Request<Reply = SnapshotNode>,
-) -> Result<SnapshotNode, MdsError> {
-    let node = ask(snapshots, request).await?;
-    snapshots.nodes.put(snapshot, &node);
-    Ok(node)
-}
-
 /// A node as it is after this call has begun.
 pub(super) async fn fetch(snapshots: &Snapshots, Place { snapshot, inode }: Place) -> Result<SnapshotNode, MdsError> {
-    ask_node(snapshots, snapshot, requests::Node { snapshot, inode }).await
+    let node = ask(snapshots, requests::Node { snapshot, inode }).await?;
+    snapshots.nodes.put(snapshot, &node);
+    Ok(node)
 }
 
 pub(super) async fn get(snapshots: &Snapshots, place: Place) -> Result<SnapshotNode, MdsError> {
@@ -67,6 +65,18 @@ pub(super) async fn get(snapshots: &Snapshots, place: Place) -> Result<SnapshotN
         Some(node) => Ok(node),
         None => fetch(snapshots, place).await,
     }
+}
+
+/// The node that has this name in a directory.
+pub(super) async fn look_up(snapshots: &Snapshots, directory: Place, name: Vec<u8>) -> Result<SnapshotNode, MdsError> {
+    let Place { snapshot, inode: parent } = directory;
+    let known = snapshots.nodes.entries.borrow().get(&(directory, name.clone())).copied();
+    if let Some(inode) = known {
+        return get(snapshots, Place { snapshot, inode }).await;
+    }
+    let node = ask(snapshots, requests::Lookup { snapshot, parent, name: name.clone() }).await?;
+    snapshots.nodes.put_entry(directory, name, &node);
+    Ok(node)
 }
 
 /// The live directory under which a place is shown.

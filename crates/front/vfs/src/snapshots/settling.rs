@@ -79,7 +79,7 @@ impl Settling {
     }
 }
 
-fn is_unsettled(file: &File) -> bool {
+pub(crate) fn is_unsettled(file: &File) -> bool {
     let is_unreported = file.attributes.is_dirty() || file.attributes.is_updating();
     file.clearance.is_changing() || file.writes.needs_flush() || is_unreported
 }
@@ -114,7 +114,7 @@ async fn settle_file(core: Rc<Core>, file: Rc<File>, goal: Readiness, progress: 
 }
 
 /// It never asks for a lease, which a paused mount might hold (M3).
-fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
+pub(crate) fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     if file.lease.is_leaving() {
         // The release reports the size and flushes.
         let volume = VolumeId::of_inode(file.inode);

@@ -295,7 +295,7 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         write(&core, handle);
         world.expect(&["write"]).await;
         world.has_met_snapshots.set(true);
-        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "resize"], &["resize"], &["zero"], &[]];
+        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "flush", "resize"], &["resize"], &["zero"], &[]];
         for (kind, steps) in changes.into_iter().enumerate() {
             core.release(handle);
             core.leases.release_if_closed(&core.files.get_or_insert(FILE));
@@ -318,6 +318,26 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         }
         write(&core, open(&core, EMPTY, libc::O_RDWR).await);
         world.expect(&["write"]).await;
+    });
+}
+
+#[test]
+fn a_close_and_a_sync_of_the_mount_flush_before_they_report_and_fail_after_a_loss() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        for is_close in [true, false] {
+            let sync = || completion(|done| if is_close { core.flush(handle, done) } else { core.sync_all(done) });
+            write(&core, handle);
+            assert_eq!(sync().await, Ok(()));
+            world.expect(&["write", "flush", "report"]).await;
+            write(&core, handle);
+            world.failing.set("flush");
+            assert_eq!(sync().await, Err(Errno::EIO));
+            let fsync = async || completion(|done| core.fsync(handle, false, done)).await;
+            assert_eq!([fsync().await, fsync().await], [Err(Errno::EIO), Ok(())]);
+            world.steps.take();
+        }
     });
 }
 

@@ -122,9 +122,7 @@ async fn answer_in_snapshot(snapshots: &Snapshots, place: Place, request: MdsReq
     let Place { snapshot, inode } = place;
     let node = match request {
         MdsRequest::GetAttr { .. } => nodes::get(snapshots, place).await?,
-        MdsRequest::Lookup { name, .. } => {
-            nodes::ask_node(snapshots, snapshot, requests::Lookup { snapshot, parent: inode, name }).await?
-        }
+        MdsRequest::Lookup { name, .. } => nodes::look_up(snapshots, place, name).await?,
         MdsRequest::Parent { .. } => {
             if nodes::root(snapshots, place).await? == inode {
                 return listing_attr(snapshots, inode).await.map(MdsReply::Attr);
@@ -236,7 +234,7 @@ async fn list_entries(snapshots: &Snapshots, place: Place, mut cookie: u64, limi
         }
         let mut entries = Vec::with_capacity(page.len());
         for (entry, node) in page {
-            snapshots.nodes.put(snapshot, &node);
+            snapshots.nodes.put_entry(place, entry.name.clone(), &node);
             let attr = renumber(snapshots, snapshot, node.attr)?;
             entries.push(DirEntry { inode: attr.inode, attr: attributes.then_some(attr), ..entry });
         }

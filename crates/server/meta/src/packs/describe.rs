@@ -63,7 +63,9 @@ fn packing_class(tx: &Tx, fleet: &Fleet, id: InodeId, inode: &Inode) -> Option<S
 
 /// The leader decides whether a lease covers the node. Here it is only ruled out for a file that is being written.
 fn node(tx: &Tx, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
-    let is_empty = || inode.size == 0 && inode.lease.is_free() && !files::is_layered_file(tx, id, inode);
+    // A writer that has died may have stored data before it reported any size.
+    let has_no_data = inode.size == 0 && !(inode.lease.remains && inode.chunks > 0);
+    let is_empty = || has_no_data && inode.lease.is_free() && !files::is_layered_file(tx, id, inode);
     let content = match (inode.kind == InodeKind::File).then(|| pointer(tx, id)) {
         Some(Some(pointer)) => Content::Packed(pointer),
         Some(None) if is_empty() => Content::Empty,

@@ -1,10 +1,11 @@
 //! Acquires and releases the leases of open files. [`crate::file::table`] defines the states and the invariants F1 to
-//! F6.
+//! F8.
 
 mod holder_search;
 mod idle;
 mod loss;
 mod pins;
+mod recovery;
 mod reports;
 
 use crate::Errno;
@@ -21,7 +22,7 @@ use crate::invariants::CHECKED_MAX;
 use crate::kernel::notifier::Notifier;
 use crate::locks::LockedFiles;
 use crate::metadata::MetadataCalls;
-use crate::operation::callback;
+use crate::operation::{self, callback};
 use crate::sharing::{FORWARD, Forwarder, LockFiles};
 use cairn_env_real::runtime;
 use cairn_stdx::planted;
@@ -300,13 +301,31 @@ impl Leases {
         let volume = VolumeId::of_inode(file.inode);
         let is_required = file.lease.take_required();
         let ask = move || {
-            let finish = Box::new(move |result| this.finish_acquire(&opened, mode, result));
+            let finish = Box::new(move |result| this.on_opened(opened, mode, result));
             if is_required { backend.open_leased(volume, mode, finish) } else { backend.open(volume, mode, finish) }
         };
         let Some(pause) = pause else { return ask() };
         runtime::spawn(async move {
             runtime::sleep(pause).await;
             ask();
+        });
+    }
+
+    fn on_opened(self: &Rc<Self>, file: Rc<File>, mode: LeaseMode, result: Result<Rc<dyn Volume>, OpenFailure>) {
+        let recovers = |volume: &&Rc<dyn Volume>| {
+            volume.mode() == LeaseMode::Exclusive
+                && volume.has_unreported_appends()
+                && !planted!("appends_die_with_their_mount")
+        };
+        let Some(volume) = result.as_ref().ok().filter(recovers).cloned() else {
+            return self.finish_acquire(&file, mode, result);
+        };
+        operation::start(self, Box::new(|_| ()), async move |this| {
+            if let Err(errno) = this.recover_size(file.inode, &*volume).await {
+                this.context.log.line(format_args!("{}: cannot recover its last appends: {errno}", file.inode));
+            }
+            this.finish_acquire(&file, mode, Ok(volume));
+            Ok(())
         });
     }
 

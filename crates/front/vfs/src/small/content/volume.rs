@@ -109,6 +109,11 @@ impl Volume for SmallFile {
         self.0.has_remains
     }
 
+    fn has_unreported_appends(&self) -> bool {
+        // Its own volume can hold only an unfinished move out of a pack.
+        false
+    }
+
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let may_overtake = self.0.is_idle() || self.0.mode == LeaseMode::Shared;
         let Some((op, done)) = (if may_overtake { self.0.try_submit(op, done) } else { Some((op, done)) }) else {
