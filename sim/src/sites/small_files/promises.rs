@@ -2,6 +2,7 @@
 
 use super::mount::{FILE_SIZE_MAX, Mount, OpenFile};
 use super::{Role, STEP_MAX, Sites, Verdict, below};
+use crate::checkers::shadow::{Broken, Invariant};
 use crate::checkers::tree::Name;
 use crate::sites::pause;
 use crate::world::{MS, SECOND};
@@ -237,19 +238,30 @@ impl Sites {
         process
     }
 
+    /// Runs `work` in a process of its own. It must succeed.
     fn on_new_mount<T: 'static>(
         &mut self,
         what: &str,
         work: impl AsyncFnOnce(&Mount) -> Result<T, Errno> + 'static,
     ) -> Verdict<T> {
+        let process = self.processes.len();
         let shared = Rc::clone(&self.shared);
-        let machine = Rc::clone(&self.processes[0].machine);
-        let config = self.servers[0].client_config("checker");
-        self.check(what, async move |_| {
-            let mount = Mount::new(shared, 0, &machine, config, false).await;
-            let outcome = work(&mount).await;
-            let unmounted = completion(|done| mount.core.close_all(done)).await;
-            unmounted.and(outcome).map_err(|errno| cairn_admin::Error::Refused(errno.to_string()))
-        })
+        let outcome = Rc::new(RefCell::new(None));
+        let task = Cell::new(Some((shared, work, Rc::clone(&outcome))));
+        self.add((&format!("reader{process}"), Some(0), Role::Spared), move |machine, config| {
+            let (shared, work, outcome) = task.take().expect("it is started once");
+            async move {
+                let mount = Mount::new(shared, process, &machine, config, false).await;
+                let worked = work(&mount).await;
+                let unmounted = completion(|done| mount.core.close_all(done)).await;
+                outcome.replace(Some(unmounted.and(worked)));
+                std::future::pending().await
+            }
+        });
+        self.run_until(STEP_MAX, |_| outcome.borrow().is_some());
+        self.verdict()?;
+        self.kill(process);
+        let outcome = outcome.take().unwrap_or(Err(Errno::ETIMEDOUT));
+        outcome.map_err(|errno| Box::new(Broken { invariant: Invariant::I17, detail: format!("{what}: {errno}") }))
     }
 }

@@ -339,12 +339,18 @@ fn a_file_opened_before_the_loss_of_its_lease_is_heard_is_written_under_the_next
 }
 
 /// PostgreSQL writes through one descriptor, closes it, and synchronises through another.
+/// With `async-metadata`, only a new size makes a close flush.
+fn close_without_flush(path: &Path) {
+    let file = File::create(path).expect("create");
+    file.write_all_at(b"old", 0).and(file.sync_all()).and(file.write_all_at(b"new", 0)).expect("write");
+}
+
 #[test]
 fn a_sync_vouches_for_nothing_that_a_closed_handle_lost_with_its_lease() {
-    let Some((cluster, a, _b)) = two("") else { return };
+    let Some((cluster, a, _b)) = two("async-metadata") else { return };
     for (name, writes) in [("f", true), ("g", false)] {
         let here = a.path().join(name);
-        fs::write(&here, b"written, closed, not synchronised").expect("write");
+        close_without_flush(&here);
         cluster.fence_all();
         let later = OpenOptions::new().read(true).write(writes).open(&here).expect("open");
         let refused = later.sync_all().expect_err("what it is asked for may be gone");
@@ -370,9 +376,9 @@ fn each_descriptor_that_was_open_when_writes_were_lost_hears_of_it_once() {
 
 #[test]
 fn a_sync_tells_of_writes_that_were_lost_before_their_lease_went_back() {
-    let Some((cluster, a, b)) = two("") else { return };
+    let Some((cluster, a, b)) = two("async-metadata") else { return };
     let here = a.path().join("f");
-    fs::write(&here, b"written, closed, not synchronised").expect("write");
+    close_without_flush(&here);
     cluster.lose_unflushed();
     fs::read(b.path().join("f")).expect("the other mount gets the lease");
     let later = File::open(&here).expect("open");

@@ -79,6 +79,7 @@ struct Session {
 
 struct SessionBackend {
     world: Rc<World>,
+    defers_closes: Cell<bool>,
     session: Rc<Session>,
 }
 
@@ -226,7 +227,7 @@ impl Runner for MountRunner {
     fn start(&self, job: Box<dyn FnOnce(Rc<dyn Backend>) + Send>) {
         let start = move |world: &Rc<World>| {
             let session = world.open_session();
-            job(Rc::new(SessionBackend { world: Rc::clone(world), session }));
+            job(Rc::new(SessionBackend { defers_closes: Cell::new(false), world: Rc::clone(world), session }));
         };
         assert!(self.cluster.jobs.send(Box::new(start)).is_ok());
     }
@@ -456,6 +457,15 @@ impl Backend for SessionBackend {
         self.world.unheard.borrow().is_empty()
     }
 
+    fn with_small_files(self: Rc<Self>, options: cairn_vfs::small::Options) -> Option<Rc<dyn Backend>> {
+        self.defers_closes.set(options.async_metadata);
+        None
+    }
+
+    fn defers_closes(&self) -> bool {
+        self.defers_closes.get()
+    }
+
     fn is_doubtful(&self, volume: VolumeId) -> bool {
         self.world.contents.borrow().get(&volume).is_some_and(|content| content.doubtful)
     }
@@ -646,7 +656,13 @@ impl Content {
 
     fn extents(&self, offset: u64, len: u64) -> Vec<Extent> {
         let mut extents: Vec<Extent> = Vec::new();
-        self.each(offset, len, |block, at, range| {
+        // It may end early, as the client does.
+        let last_block = self.blocks.last_key_value().map_or(0, |(block, _)| *block);
+        let stored = ((last_block + 1) * BLOCK).saturating_sub(offset);
+        if stored == 0 {
+            return vec![Extent { offset, len, data: false }];
+        }
+        self.each(offset, len.min(stored), |block, at, range| {
             let data = self.blocks.contains_key(&block);
             let offset = block * BLOCK + at as u64;
             let len = range.len() as u64;
