@@ -127,8 +127,17 @@ impl Turn<'_> {
                 self.history().set_inode(file, open.inode);
                 self.complete();
                 self.write(file, open, true).await?;
+                // As rsync does.
+                if choice >= 7 {
+                    self.complete();
+                    self.rename(name, file, &[name.0]).await?;
+                }
             }
-            Some((node, attr)) if choice < 2 => self.rename(name, node, attr.kind == InodeKind::Directory).await?,
+            // In a shared directory, a directory cannot end up below itself.
+            Some((node, attr)) if choice < 2 && attr.kind == InodeKind::Directory => {
+                self.rename(name, node, &self.mount.shared.workspace.directories()).await?;
+            }
+            Some((node, _)) if choice < 2 => self.rename(name, node, &self.directories()).await?,
             Some((_, attr)) if attr.kind == InodeKind::Directory => {
                 if self.history().names().keys().all(|(parent, _)| *parent != attr.inode) {
                     self.history().begin_change(|names| _ = names.remove(name));
@@ -151,11 +160,9 @@ impl Turn<'_> {
         Ok(())
     }
 
-    async fn rename(&self, from: &Name, node: NodeIndex, is_directory: bool) -> Result<(), Errno> {
-        // In a shared directory, a directory cannot end up below itself.
-        let parents =
-            if is_directory { self.mount.shared.workspace.directories().to_vec() } else { self.directories() };
-        let to = (any(&parents), self.tree.any_name());
+    async fn rename(&self, from: &Name, node: NodeIndex, parents: &[InodeId]) -> Result<(), Errno> {
+        let is_directory = self.history().content(node).is_none();
+        let to = (any(parents), self.tree.any_name());
         let replaced = self.find(&to).await?;
         if replaced.is_some_and(|(other, attr)| other == node || is_directory || attr.kind == InodeKind::Directory) {
             return Ok(());

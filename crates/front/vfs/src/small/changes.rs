@@ -11,7 +11,8 @@ use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, Timestamp, Vol
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone};
 use cairn_wire::mds::{
-    Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, SetAttr, ask, small_files,
+    Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, RenameMode, SetAttr, ask,
+    small_files,
 };
 use std::ops::Range;
 use std::rc::Rc;
@@ -42,6 +43,9 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         }
         // The end of a pause must not wait for changes that are stuck.
         MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
+        MdsRequest::Rename { .. } if shared.options.async_metadata && rename_new_file(shared, &request).is_some() => {
+            done(Ok(MdsReply::Done));
+        }
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
         // Only changes to open files can be deferred in this mode, and a new name does not depend on them.
         MdsRequest::CreateWith { .. } => send(shared, request, done),
@@ -447,6 +451,27 @@ fn deferred_grant(inode: InodeId) -> LeaseGrant {
         servers: Vec::new(),
         boots: Vec::new(),
     }
+}
+
+/// Defers the rename of a file whose creation is deferred, to a free name in the same directory.
+fn rename_new_file(shared: &Rc<Shared>, request: &MdsRequest) -> Option<()> {
+    let MdsRequest::Rename { parent, ref name, new_parent, ref new_name, mode } = *request else { return None };
+    let is_simple = parent == new_parent && mode != RenameMode::Exchange;
+    if !is_simple || !is_plain_name(new_name) || new_name.as_slice() == SNAPSHOTS_DIRECTORY {
+        return None;
+    }
+    deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
+    let inode = queries::entry(shared, parent, name)??;
+    let is_file = deferrable(shared, inode)?.1.attr.kind == InodeKind::File;
+    let is_free = queries::entry(shared, parent, new_name)?.is_none();
+    if !is_file || !is_free || !shared.queue.borrow_mut().rename_new_file(inode, new_name) {
+        return None;
+    }
+    let mut cache = shared.cache.borrow_mut();
+    let held = cache.leases.get_mut(&parent).expect("just found");
+    held.set_entry(name.clone(), None);
+    held.set_entry(new_name.clone(), Some(inode));
+    Some(())
 }
 
 /// Defers an unlink or an rmdir, and returns the attributes that answer it.
