@@ -361,9 +361,9 @@ fn a_sync_vouches_for_nothing_that_a_closed_handle_lost_with_its_lease() {
 
 #[test]
 fn each_descriptor_that_was_open_when_writes_were_lost_hears_of_it_once() {
-    let Some((cluster, a, _b)) = two("") else { return };
+    let Some((cluster, a, _b)) = two("async-metadata") else { return };
     let here = a.path().join("f");
-    fs::write(&here, b"written, closed, not synchronised").expect("write");
+    close_without_flush(&here);
     let reader = File::open(&here).expect("open");
     let writer = OpenOptions::new().write(true).open(&here).expect("open");
     cluster.lose_unflushed();
