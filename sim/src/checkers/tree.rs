@@ -133,8 +133,8 @@ impl History {
         self.nodes[file.0].synced == self.nodes[file.0].versions.len() - 1
     }
 
-    /// An fsync or a durable close has succeeded. `was_synced` is what [`History::is_synced`] said when the file was opened: the
-    /// descriptor does not report what was lost before that.
+    /// An fsync or a durable close has succeeded. `was_synced` is what [`History::is_synced`] said when the file was
+    /// opened: the descriptor does not report what was lost before that.
     pub fn note_file_sync(&mut self, file: NodeIndex, was_synced: bool) {
         let is_ordered = !self.is_in(Doubt::Unordered);
         let is_sure = was_synced || !self.needs_audit();

@@ -183,7 +183,10 @@ impl Queue {
         let creates = |change: &Change| matches!(change.step, Step::Create { inode, .. } if inode == file);
         let Some(index) = self.waiting.iter().rposition(creates) else { return false };
         let number = self.queued - (self.waiting.len() - index) as u64;
-        let frees_name = |change: &Change| matches!(&change.step, Step::Remove { name, .. } | Step::RemoveUnchanged { name, .. } if name == new_name);
+        let frees_name = |change: &Change| match &change.step {
+            Step::Remove { name, .. } | Step::RemoveUnchanged { name, .. } => name == new_name,
+            _ => false,
+        };
         if self.queued - self.first_tied_to(number) > TIED_MAX || self.waiting.range(index..).any(frees_name) {
             return false;
         }
