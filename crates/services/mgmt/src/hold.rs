@@ -1,8 +1,8 @@
 //! What the cluster deletes when the hold after a recovery is released. Its retentions are those of the backup.
 
 use cairn_admin::access::Scope;
-use cairn_admin::trash::{self, TrashState};
 use cairn_admin::destruction::Consent;
+use cairn_admin::trash::{self, TrashState};
 use cairn_admin::{Local, Result, config};
 use cairn_bridge::{Site, replication};
 use cairn_macros::boxed;

@@ -5,9 +5,11 @@
 use crate::convert::of_inode;
 use crate::core::{Core, Done, Stat};
 use crate::file::table::File;
+use crate::operation::{self, callback};
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::Opened;
 use crate::ops::privileges::CAPABILITY;
+use crate::snapshots::is_in_snapshot;
 use crate::{Errno, completion, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr, ask};
@@ -104,14 +106,25 @@ impl Core {
         self.open(inode, open_flags, Box::new(check));
     }
 
+    /// As [`Core::setattr`], for times that the caller has chosen. An append-only inode takes only the present time,
+    /// which the metadata servers cannot tell from any other.
+    pub fn set_times_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        operation::start(self, done, async move |core| {
+            if !is_in_snapshot(inode) && callback(|done| core.flags(inode, done)).await? != 0 {
+                return Err(Errno::EPERM);
+            }
+            callback(|done| core.setattr(inode, set, by, done)).await
+        });
+    }
+
     /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.
     pub fn setattr_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
         if set.size.is_none() {
-            return self.attr_changes.setattr(inode, set, by, done);
+            return self.setattr(inode, set, by, done);
         }
         let core = Rc::clone(self);
         let decide = move |flags: Result<u32, Errno>| match flags {
-            Ok(0) => core.attr_changes.setattr(inode, set, by, done),
+            Ok(0) => core.setattr(inode, set, by, done),
             _ => done(Err(flags.err().unwrap_or(Errno::EPERM))),
         };
         self.flags(inode, Box::new(decide));

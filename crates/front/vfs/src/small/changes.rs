@@ -11,7 +11,8 @@ use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, Timestamp, Vol
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone};
 use cairn_wire::mds::{
-    Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, SetAttr, ask, small_files,
+    Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, RenameMode, SetAttr, ask,
+    small_files,
 };
 use std::ops::Range;
 use std::rc::Rc;
@@ -27,6 +28,9 @@ pub(super) struct Reserved {
 }
 
 pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    if let Some(attr) = repeated_time(shared, &request) {
+        return done(Ok(MdsReply::Attr(attr)));
+    }
     match request {
         MdsRequest::SetAttr { inode, set } => match shared.content(inode) {
             Some(content) => content.set_attributes(set, done),
@@ -39,11 +43,21 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         }
         // The end of a pause must not wait for changes that are stuck.
         MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
+        MdsRequest::Rename { .. } if shared.options.async_metadata && rename_new_file(shared, &request).is_some() => {
+            done(Ok(MdsReply::Done));
+        }
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
         // Only changes to open files can be deferred in this mode, and a new name does not depend on them.
         MdsRequest::CreateWith { .. } => send(shared, request, done),
         _ => send_in_order(shared, request, done),
     }
+}
+
+/// With `writeback`, Linux sets the modification time of a file again after its unlink. That must not end the batch.
+fn repeated_time(shared: &Shared, request: &MdsRequest) -> Option<Attr> {
+    let MdsRequest::SetAttr { inode, set } = request else { return None };
+    let is_repeated = |attr: &Attr| *set == SetAttr { mtime_ns: Some(attr.mtime_ns), ..SetAttr::default() };
+    shared.queue.borrow().removed(*inode).filter(is_repeated)
 }
 
 fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
@@ -439,6 +453,27 @@ fn deferred_grant(inode: InodeId) -> LeaseGrant {
     }
 }
 
+/// Defers the rename of a file whose creation is deferred, to a free name in the same directory.
+fn rename_new_file(shared: &Rc<Shared>, request: &MdsRequest) -> Option<()> {
+    let MdsRequest::Rename { parent, ref name, new_parent, ref new_name, mode } = *request else { return None };
+    let is_simple = parent == new_parent && mode != RenameMode::Exchange;
+    if !is_simple || !is_plain_name(new_name) || new_name.as_slice() == SNAPSHOTS_DIRECTORY {
+        return None;
+    }
+    deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
+    let inode = queries::entry(shared, parent, name)??;
+    let is_file = deferrable(shared, inode)?.1.attr.kind == InodeKind::File;
+    let is_free = queries::entry(shared, parent, new_name)?.is_none();
+    if !is_file || !is_free || !shared.queue.borrow_mut().rename_new_file(inode, new_name) {
+        return None;
+    }
+    let mut cache = shared.cache.borrow_mut();
+    let held = cache.leases.get_mut(&parent).expect("just found");
+    held.set_entry(name.clone(), None);
+    held.set_entry(new_name.clone(), Some(inode));
+    Some(())
+}
+
 /// Defers an unlink or an rmdir, and returns the attributes that answer it.
 fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
     let (parent, name) = name_of(request)?;
@@ -464,6 +499,9 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
         Step::Remove { parent, name: name.clone(), inode }
     };
     queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
+    if attr.kind != InodeKind::Directory && attr.nlink == 1 {
+        shared.queue.borrow_mut().note_removed(Attr { nlink: 0, ctime_ns: next_ctime(&attr, changed_at), ..attr });
+    }
     Some(if attr.kind == InodeKind::Directory {
         Attr { nlink: 0, ctime_ns: changed_at.as_nanos(), ..attr }
     } else {

@@ -284,7 +284,7 @@ fn write(core: &Rc<Core>, handle: u64) -> Outcome {
 }
 
 pub(crate) fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
-    begin(|done| core.attr_changes.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
+    begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         write(&core, handle);
         world.expect(&["write"]).await;
         world.has_met_snapshots.set(true);
-        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "resize"], &["resize"], &["zero"], &[]];
+        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "flush", "resize"], &["resize"], &["zero"], &[]];
         for (kind, steps) in changes.into_iter().enumerate() {
             core.release(handle);
             core.leases.release_if_closed(&core.files.get_or_insert(FILE));
@@ -318,6 +318,26 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         }
         write(&core, open(&core, EMPTY, libc::O_RDWR).await);
         world.expect(&["write"]).await;
+    });
+}
+
+#[test]
+fn a_close_and_a_sync_of_the_mount_flush_before_they_report_and_fail_after_a_loss() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        for is_close in [true, false] {
+            let sync = || completion(|done| if is_close { core.flush(handle, done) } else { core.sync_all(done) });
+            write(&core, handle);
+            assert_eq!(sync().await, Ok(()));
+            world.expect(&["write", "flush", "report"]).await;
+            write(&core, handle);
+            world.failing.set("flush");
+            assert_eq!(sync().await, Err(Errno::EIO));
+            let fsync = async || completion(|done| core.fsync(handle, false, done)).await;
+            assert_eq!([fsync().await, fsync().await], [Err(Errno::EIO), Ok(())]);
+            world.steps.take();
+        }
     });
 }
 
@@ -350,7 +370,7 @@ fn a_write_waits_for_the_space_of_its_cut_and_holds_up_no_pause() {
         let outcome = write(&core, handle);
         world.expect(&["ask", "preserve"]).await;
         world.push(SnapshotNews::Pause(FIRST));
-        core.space_waiters.retry_all();
+        core.io.resume_writes(Ok(()));
         world.expect(&["paused"]).await;
         assert_eq!(outcome.get(), None);
         world.commit(FIRST);
@@ -472,7 +492,7 @@ fn a_write_that_waits_for_space_passes_the_gate_again() {
         world.failing.set("write");
         let outcome = write(&core, open(&core, FILE, libc::O_RDWR).await);
         world.push(SnapshotNews::Pause(FIRST));
-        core.space_waiters.retry_all();
+        core.io.resume_writes(Ok(()));
         world.expect(&["write", "paused"]).await;
         world.commit(FIRST);
         world.expect(&["ask", "preserve", "write"]).await;
