@@ -290,11 +290,7 @@ fn switch(yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<
 }
 
 pub(super) fn confirm_split(left: &str) -> Result<()> {
-    match crate::confirm::ask(&format!("warning: {left}. Continue?"))? {
-        Some(true) => Ok(()),
-        Some(false) => bail!("nothing was changed"),
-        None => bail!("{}; replicate that too, or leave it with --yes", crate::quote::escape(left)),
-    }
+    crate::confirm::require(false, &format!("{left}, unless you replicate that too"))
 }
 
 fn list_rules(context: &Context) -> Result<Report> {
