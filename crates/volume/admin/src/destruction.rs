@@ -3,12 +3,9 @@
 //! An operation that destroys data as a side effect, or more than it names, makes all its checks, lists that data in a
 //! [`Loss`], and passes it to [`Consent::check`] before it changes anything.
 
-use crate::{Error, Result};
+pub use cairn_service::consent::{Consent, loss};
 pub use cairn_service::operation::Loss;
 use serde::{Deserialize, Serialize};
-
-/// The names of a [`Loss`] beyond these are only counted.
-const NAMED_MAX: usize = 20;
 
 /// The data that a command or a route can destroy. Each one declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,45 +18,4 @@ pub enum Destroys {
     Named,
     /// Other data too, so it takes a [`Consent`].
     More,
-}
-
-/// Whether the caller has confirmed the [`Loss`] of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consent {
-    Missing,
-    Given,
-}
-
-impl Consent {
-    pub fn given_if(is_confirmed: bool) -> Self {
-        if is_confirmed { Self::Given } else { Self::Missing }
-    }
-
-    /// Fails with [`Error::Unconfirmed`], unless it is given or there are no `items`.
-    pub fn check(self, action: impl Into<String>, items: impl IntoIterator<Item = String>) -> Result<()> {
-        let loss = loss(action, items);
-        if self == Self::Given || loss.items.is_empty() { Ok(()) } else { Err(Error::Unconfirmed(loss)) }
-    }
-}
-
-/// A loss that names the first of its `items`, and counts the others.
-pub fn loss(action: impl Into<String>, items: impl IntoIterator<Item = String>) -> Loss {
-    let mut rest = items.into_iter();
-    let mut items: Vec<String> = rest.by_ref().take(NAMED_MAX).collect();
-    let others = rest.count();
-    items.extend((others > 0).then(|| format!("and {others} more")));
-    Loss { action: action.into(), items }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_loss_needs_a_confirmation_and_its_list_is_bounded() {
-        let names = || (0..25).map(|number| format!("s{number}"));
-        assert!(Consent::Missing.check("this", []).is_ok() && Consent::Given.check("this", names()).is_ok());
-        let refusal = Consent::Missing.check("this", names()).unwrap_err().to_string();
-        assert!(refusal.starts_with("this destroys s0, s1, ") && refusal.ends_with("s19, and 5 more"), "{refusal}");
-    }
 }

@@ -13,6 +13,7 @@
 pub mod clock;
 pub mod cluster_secret;
 mod code;
+pub mod consent;
 pub mod duty;
 mod error;
 mod feed;

@@ -2,10 +2,10 @@
 
 use super::{BucketAccess, DirectError, Result};
 use crate::documents;
-use cairn_admin::destruction::Consent;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Condition, Grantee, Which};
 use cairn_objects::{After, Entry, Error, Kind, Listing, clock};
+use cairn_service::consent::Consent;
 use futures::{Stream, TryStreamExt, stream};
 use s3s::dto::ObjectLockConfiguration;
 

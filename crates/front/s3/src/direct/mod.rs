@@ -28,9 +28,9 @@ pub use upload::{NewObject, StoredObject};
 use crate::call::{Call, Peer};
 use crate::error::Failure;
 use crate::signatures::Sender;
-use cairn_admin::Code;
-use cairn_admin::destruction::Loss;
 use cairn_objects::{Error, Objects};
+use cairn_service::Code;
+use cairn_service::operation::{self, Loss};
 use hyper::{Request, StatusCode};
 use s3s::S3ErrorCode;
 use std::net::IpAddr;
@@ -78,10 +78,10 @@ impl From<&DirectError> for Code {
     }
 }
 
-impl From<cairn_admin::Error> for DirectError {
-    fn from(error: cairn_admin::Error) -> Self {
+impl From<operation::Error> for DirectError {
+    fn from(error: operation::Error) -> Self {
         match error {
-            cairn_admin::Error::Unconfirmed(loss) => Self::Unconfirmed(loss),
+            operation::Error::Unconfirmed(loss) => Self::Unconfirmed(loss),
             other => Self::Refused(other.to_string()),
         }
     }
