@@ -1,4 +1,4 @@
-//! The confirmation of what an operation destroys. The rule is in `cairn_admin::destruction`.
+//! The confirmation of what an operation destroys. Design: `docs/design/management.md#destruction`.
 
 use crate::operation::{Error, Loss, Result};
 
