@@ -8,7 +8,6 @@ use cairn_admin::destruction::Consent;
 use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store};
 use cairn_types::format_size;
-use cairn_types::format_size;
 use serde::{Deserialize, Serialize};
 
 const DAY: u64 = 86_400;
