@@ -113,13 +113,14 @@ function Change({ parameter }: { parameter: Parameter }) {
   const range = max < Number.MAX_SAFE_INTEGER ? `from ${shown(min)} to ${shown(max)}` : `of at least ${shown(min)}`;
   const examples = EXAMPLES[unit ?? ""];
   const form = examples ? `value ${range}, written as in ${examples}` : `whole number ${range}`;
+  const suffix = value ? ({ seconds: "s", bytes: "B" }[String(unit)] ?? "") : "";
   const problem = (value === undefined || value < min || value > max) && `Enter a ${form}.`;
   return (
     <ActionDialog
       title={`Change ${key}`}
       submit="Save"
       blocked={(problem && "Enter a valid value.") || (value === parameter.value && "Nothing is changed yet.")}
-      command={cairn("config set", [`${key}=${value ?? "VALUE"}`])}
+      command={cairn("config set", [`${key}=${value ?? "VALUE"}${suffix}`])}
       run={async (_, query) => {
         await call(api.PATCH("/config", { params: { query }, body: { values: { [key]: value ?? parameter.value } } }));
         return `Set ${key} to ${shown(value ?? parameter.value)}.`;

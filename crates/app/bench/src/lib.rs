@@ -73,6 +73,7 @@ const SIZE_DEFAULT: u64 = 1 << 30;
 #[derive(Args, Debug)]
 pub struct BenchArgs {
     /// Volume to benchmark. A pattern that writes destroys its content, and needs --yes. Default: a temporary volume.
+    #[arg(conflicts_with = "suite")]
     #[arg(
         long, add = Mark::Changes(Api::Lacks("it measures the disks and the network as this host sees them"),
             Destroys::More)

@@ -74,6 +74,9 @@ pub fn check(args: &BenchArgs, shape: &Shape) -> Result<()> {
     if args.threads > 1 && args.volume.is_some() {
         return Err(usage("--threads makes a temporary volume for each thread; leave out --volume"));
     }
+    if args.path != Path::Library && args.volume.is_some() && shape.direction == crate::load::Direction::Read {
+        return Err(usage("this --path fills its volume first; leave out --volume, or read it with --path library"));
+    }
     let bytes = shape.depth as usize * shape.block_size;
     let fits = shape.depth <= DEPTH_MAX && shape.block_size <= BLOCK_SIZE_MAX && bytes <= BYTES_IN_FLIGHT_MAX;
     if args.path != Path::Library && !fits {

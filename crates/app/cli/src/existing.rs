@@ -6,11 +6,13 @@ use crate::verbs::{self, Verb};
 use crate::{Cli, Report, error_code};
 use anyhow::Result;
 use cairn_admin::Code;
+use cairn_hosts::services;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Parser};
 use serde_json::{Value, json};
 use std::path::Path;
 
 const FLAG: &str = "if-not-exists";
+const UNCHANGED: &str = "note: it exists already, so nothing was changed";
 
 /// Gives the flag to `command` if it is a `create`, and to each one below it.
 pub fn add_flag(command: Command) -> Command {
@@ -19,6 +21,17 @@ pub fn add_flag(command: Command) -> Command {
     }
     let help = "Changes nothing and succeeds if it exists already, whatever its settings are";
     command.arg(Arg::new(FLAG).long(FLAG).action(ArgAction::SetTrue).help(help))
+}
+
+/// Applies the flag to the outcome of a question to a manager, whose users are known only by their names.
+pub fn through_manager(matches: &ArgMatches, outcome: Result<Report>) -> Result<Report> {
+    let create = ["msm", "user", "create"].into_iter().try_fold(matches, |it, word| it.subcommand_matches(word));
+    match outcome {
+        Err(error) if create.is_some_and(|it| it.get_flag(FLAG)) && error_code::of(&error) == Some(Code::Exists) => {
+            Ok(Report::done().notes([UNCHANGED.to_owned()]))
+        }
+        outcome => outcome,
+    }
 }
 
 /// Runs a command. With the flag, it returns what exists instead.
@@ -36,15 +49,13 @@ pub fn unless_found(context: &Context, matches: &ArgMatches, verb: &Verb) -> Res
     let found = match search.find()? {
         Some(found) => found,
         None => match verbs::run(context, verb) {
-            // Another command was faster, or the name is known only now.
-            Err(error) if error_code::of(&error) == Some(Code::Exists) => {
-                search.find()?.or((search.noun == "peer").then(Report::done)).ok_or(error)?
-            }
+            // Another command may have been faster.
+            Err(error) if error_code::of(&error) == Some(Code::Exists) => search.find()?.ok_or(error)?,
             outcome => return outcome,
         },
     };
     cairn_command::audit::note("it exists already".to_owned());
-    Ok(found.notes(["note: it exists already, so nothing was changed".to_owned()]))
+    Ok(found.notes([UNCHANGED.to_owned()]))
 }
 
 struct Search<'a> {
@@ -65,7 +76,10 @@ impl Search<'_> {
             "iscsi account" | "s3 user" => show(&["user"]),
             "s3 bucket" => show(&["bucket"]),
             "iscsi" => self.run("iscsi show --target", self.words("name")),
-            "token" => self.listed(|token| self.is(token, "name", "name")),
+            "token" => self.listed(|token| {
+                let now = cairn_env_real::clock::wall_ns();
+                self.is(token, "name", "name") && token["expires_ns"].as_u64().is_none_or(|end| end > now)
+            }),
             "silence" => self.listed(|silence| {
                 [("rule", "alert"), ("subject", "subject"), ("host", "host")]
                     .iter()
@@ -80,8 +94,10 @@ impl Search<'_> {
             "s3 key" => self.access_key(),
             "service" => self.service(),
             "cs" | "mds" => self.server(),
-            // These add only what is missing. A peer has its name in its token.
-            "disk" | "nvme host" | "peer" => Ok(None),
+            "ha" => self.resource(),
+            "peer" => self.peer(),
+            // These add only what is missing.
+            "disk" | "nvme host" => Ok(None),
             _ => show(&["name"]),
         }
     }
@@ -146,10 +162,29 @@ impl Search<'_> {
 
     fn replication(&self) -> Result<Option<Report>> {
         if self.word("tag").is_none() {
-            return self.listed(|it| self.is_volume(it, "volume") && self.is(it, "peer", "to"));
+            let is_sync = self.word("mode").is_some_and(|mode| mode == "sync");
+            // The copies of a policy are listed too, without a schedule.
+            let is_own = |it: &Value| it["role"] == "primary" && it["schedule"]["every_seconds"] != 0;
+            let has_mode = |it: &Value| if it["mode"].is_string() { is_sync } else { !is_sync && is_own(it) };
+            return self.listed(|it| self.is_volume(it, "volume") && self.is(it, "peer", "to") && has_mode(it));
         }
         let mut rules = self.items("replication rules", [])?.into_iter();
         Ok(rules.find(|rule| self.is(rule, "tag", "tag") && self.is(rule, "peer", "to")).map(Report::json))
+    }
+
+    fn resource(&self) -> Result<Option<Report>> {
+        let status = self.run("ha status", [])?.map(|report| report.value()).transpose()?.unwrap_or_default();
+        let groups = status["groups"].as_array().into_iter().flatten();
+        let mut resources = groups.flat_map(|group| group["resources"].as_array()).flatten();
+        Ok(resources.find(|it| self.is(it, "name", "name")).cloned().map(Report::json))
+    }
+
+    /// It is known by its key, which the token has.
+    fn peer(&self) -> Result<Option<Report>> {
+        let token = self.word("token").filter(|token| token != "-");
+        let token = token.ok_or_else(|| usage(format!("--{FLAG} reads the token twice, so give it as an argument")))?;
+        let fingerprint = cairn_bridge::peers::fingerprint_in(&token)?;
+        self.listed(|peer| peer["fingerprint"] == fingerprint)
     }
 
     /// Each volume must have it.
@@ -208,12 +243,17 @@ impl Search<'_> {
         self.listed(|key| self.is(key, "user", "user") && key["policy"] == json!(policy) && is_valid(key))
     }
 
-    /// Each named host must have it. Otherwise `create` keeps the options that it is not given.
+    /// Each named host must have it. If only some have, `create` would change their options.
     fn service(&self) -> Result<Option<Report>> {
+        let hosts =
+            self.context.with_local(async |local| Ok(services::host_ids(local, &self.words("hosts")).await?))?;
         let mut placed = self.items("service list", [])?;
-        let hosts = self.words("hosts");
-        placed.retain(|it| self.is(it, "service", "service") && hosts.iter().any(|host| it["host"] == *host));
-        Ok((placed.len() == hosts.len()).then(|| Report::json(placed)))
+        placed.retain(|it| self.is(it, "service", "service") && hosts.iter().any(|id| it["host_id"] == *id));
+        let has_options = ["listen", "port", "tls", "tls_cert", "domain"].iter().any(|id| self.word(id).is_some());
+        if has_options && (1..hosts.len()).contains(&placed.len()) {
+            return Err(crate::exit::coded(Code::Refused, "only some of these hosts have it; name the others"));
+        }
+        Ok((!placed.is_empty() && placed.len() == hosts.len()).then(|| Report::json(placed)))
     }
 
     /// Its cluster need not run.

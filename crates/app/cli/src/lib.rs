@@ -119,7 +119,7 @@ fn dispatch(invocation: &Invocation) -> anyhow::Result<Report> {
     let cli = &invocation.cli;
     let context = context::Context::new(cli);
     if let Some(address) = &cli.msm {
-        return verbs::msm::route(&context, address, &cli.verb);
+        return existing::through_manager(&invocation.matches, verbs::msm::route(&context, address, &cli.verb));
     }
     if cli.multi_cluster
         && let Some(report) = verbs::clusters::multi::route(&context, &cli.verb)?

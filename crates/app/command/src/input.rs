@@ -46,6 +46,10 @@ pub fn ask_secret(what: &str, file: Option<&Path>, is_new: bool) -> Result<Strin
 fn next_line() -> std::io::Result<String> {
     let mut line = Vec::new();
     std::io::stdin().lock().take(text::FILE_SIZE_MAX + 1).read_until(b'\n', &mut line)?;
+    // In little-endian UTF-16, the line feed has a second byte.
+    if line.starts_with(b"\xff\xfe") {
+        std::io::stdin().lock().take(line.len() as u64 % 2).read_to_end(&mut line)?;
+    }
     text::read(&line[..])
 }
 

@@ -13,7 +13,8 @@ use std::ops::RangeInclusive;
 const VERSION: u32 = 1;
 /// Versions that are read. The lower bound never moves.
 const VERSIONS_READ: RangeInclusive<u32> = 1..=VERSION;
-const MAGIC: [u8; 8] = *b"CAIRNMDB";
+/// The start of a backup.
+pub const MAGIC: [u8; 8] = *b"CAIRNMDB";
 const HEADER: usize = 64;
 const BLOCK_HEADER: usize = 16;
 /// Largest block read: a page of pairs, and one pair may be as large as a value of the key-value store.

@@ -294,11 +294,11 @@ pub async fn remove(local: &Local, name: &str) -> Result<()> {
     let store = crate::store(local);
     let old = stored(&store, name).await?;
     if let Some(info) = policies::list(&store).await?.iter().find(|it| it.policy.target == name) {
-        return Err(Error::Refused(format!("backup policy {} uses the target; delete that first", info.policy.name)));
+        return Err(Error::Used(format!("backup policy {} uses the target; delete that first", info.policy.name)));
     }
     if let Some(job) = backup_jobs::queued(&store).await?.iter().find(|it| it.value.target == name) {
         let id = job.value.id;
-        return Err(Error::Refused(format!("job {id} uses the target; wait for it, or run `cairn job cancel {id}`")));
+        return Err(Error::Used(format!("job {id} uses the target; wait for it, or run `cairn job cancel {id}`")));
     }
     let batch = Batch::new().expect(&old.key, old.revision).delete(old.key).delete(format!("{CREDENTIALS}{name}"));
     let batch = configuration::forget(batch, name);

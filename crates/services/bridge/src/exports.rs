@@ -80,6 +80,13 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
             (export, snapshot.size)
         }
     };
+    if !export.read_only && site.store.get::<Export>(&export.key()).await?.is_some_and(|old| old.value.read_only) {
+        let advice = "delete that export to make a writable one";
+        return Err(cairn_admin::Error::Exists(format!(
+            "{} is exported read-only to {} already; {advice}",
+            export.name, peer.name
+        )));
+    }
     let global_id = export.global_id.clone();
     let name = export.name.clone();
     let settings = Settings::default();

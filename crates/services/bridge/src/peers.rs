@@ -337,6 +337,11 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
     Ok(CreatedInvitation { token, expires_ns: invitation.expires_ns.as_nanos() })
 }
 
+/// The key of the cluster that has made an invitation.
+pub fn fingerprint_in(token: &str) -> Result<String> {
+    parse_token(token).map(|token| token.fingerprint)
+}
+
 fn parse_token(text: &str) -> Result<Token> {
     // A terminal or a mail program may have wrapped it.
     let text: String = text.split_whitespace().collect();

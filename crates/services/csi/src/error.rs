@@ -120,7 +120,7 @@ impl From<cairn_admin::Error> for Error {
             Invalid(_) => Code::InvalidArgument,
             NotFound(_) => Code::NotFound,
             Exists(_) => Code::AlreadyExists,
-            Refused(_) | WouldSplit(_) | Unconfirmed(_) | InUse { .. } => Code::FailedPrecondition,
+            Refused(_) | WouldSplit(_) | Unconfirmed(_) | Used(_) | InUse { .. } => Code::FailedPrecondition,
             Forbidden(_) => Code::PermissionDenied,
             // The call must be repeated, whatever stopped it.
             Partial(_) => Code::Unavailable,

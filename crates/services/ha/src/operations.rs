@@ -89,6 +89,12 @@ pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
     .await
 }
 
+/// The present options of a node, if it has joined.
+#[boxed]
+pub async fn find_member(store: &Store, node: &str) -> Result<Option<Member>> {
+    Ok(crate::records::load(store).await?.state.members.get(node).cloned())
+}
+
 /// Removes a node that runs nothing.
 #[boxed]
 pub async fn leave(store: &Store, node: &str) -> Result<()> {

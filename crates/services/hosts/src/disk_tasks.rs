@@ -93,10 +93,12 @@ pub struct NewMetadataServer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HaNodeOptions {
-    /// Keeps the node empty for the relocation mode `spare`.
-    #[serde(default)]
-    pub spare: bool,
-    /// Where other nodes reach the libvirt of a host that allows domains. Default: `qemu+ssh://HOST/system`.
+    /// Keeps the node empty for the relocation mode `spare`. Default: as it is, or false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub spare: Option<bool>,
+    /// Where other nodes reach the libvirt of a host that allows domains. Default: as it is, or
+    /// `qemu+ssh://HOST/system`.
     pub migration_uri: Option<String>,
 }
 

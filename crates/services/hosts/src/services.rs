@@ -296,6 +296,12 @@ async fn commit(local: &Local, batch: Batch, text: String) -> Result<()> {
     Ok(())
 }
 
+/// The ids of the hosts that these names, addresses, ids or `all` stand for.
+#[boxed]
+pub async fn host_ids(local: &Local, hosts: &[String]) -> Result<Vec<String>> {
+    Ok(choose(&Inventory::read(local).await?, hosts)?.iter().map(|host| host.id.clone()).collect())
+}
+
 /// Places a service on hosts. `change` makes its options on each from the present ones. Returns the ids of the hosts.
 #[boxed]
 pub async fn add(

@@ -48,6 +48,6 @@ async fn check_unused(local: &Local, target: &SnapshotInfo) -> Result<()> {
     let text = |who: &str| format!("volume {} is in use by {who}; stop that first. Nothing was changed", info.name);
     Err(match info.holder {
         Some((holder, _)) => Error::InUse { holder, text: text(&clients::describe(&local.client, holder).await) },
-        None => Error::Refused(text("a client that reads it, which `cairn stat` lists")),
+        None => Error::Used(text("a client that reads it, which `cairn stat` lists")),
     })
 }

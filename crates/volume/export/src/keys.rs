@@ -140,7 +140,9 @@ async fn read_bounded(input: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
 
 /// The bytes that wrap a key: random ones as they are, and a text however its editor has saved it.
 pub fn plain_secret(secret: &[u8]) -> Vec<u8> {
-    cairn_types::text::decode(secret).map_or_else(|_| secret.to_vec(), |text| text.trim().into())
+    // Of the line ending in big-endian UTF-16, `checked_secret` has left one byte.
+    let whole = secret.strip_suffix(b"\0").filter(|_| secret.starts_with(b"\xfe\xff") && secret.len() % 2 == 1);
+    cairn_types::text::decode(whole.unwrap_or(secret)).map_or_else(|_| secret.to_vec(), |text| text.trim().into())
 }
 
 /// A secret without the line endings at its end. `origin` says in a message where it came from.

@@ -128,7 +128,7 @@ impl From<&operation::Error> for Code {
             Refused(_) | WouldSplit(_) => Self::Refused,
             Unconfirmed(_) => Self::Unconfirmed,
             Forbidden(_) => Self::Forbidden,
-            InUse { .. } => Self::InUse,
+            InUse { .. } | Used(_) => Self::InUse,
             Partial(error) => (&**error).into(),
         }
     }

@@ -34,6 +34,9 @@ pub enum Error {
         /// The message, which describes the client.
         text: String,
     },
+    /// Something other than a holder uses the subject.
+    #[error("{0}")]
+    Used(String),
     /// The operation failed after a part of it had taken effect.
     #[error("{0}")]
     Partial(#[source] Box<Error>),

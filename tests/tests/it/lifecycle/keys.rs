@@ -79,7 +79,7 @@ fn a_key_is_deleted_only_when_nothing_uses_it() {
     let done = |line: &str| site.node.done(&Vec::from_iter(line.split(' ')));
     let id = site.node.json(&["key", "create", "k", "--file", &secret])["id"].as_str().expect("an id").to_owned();
     let in_use = |user: &str| {
-        let detail = api.delete("/keys/k").expect_problem(409, "refused");
+        let detail = api.delete("/keys/k").expect_problem(409, "in_use");
         assert!(detail.contains(user), "{detail}");
     };
     site.node.cairn(&["key", "delete", "k"]).must_fail("no terminal", 1, "--yes");

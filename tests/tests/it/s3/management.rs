@@ -129,7 +129,7 @@ fn settings_are_checked_and_applied_as_by_the_gateway(api: &Api, s3: &S3) {
     s3.anonymous().get("/files/doc").fails(403, "AccessDenied");
 
     api.patch(BUCKET, json!({"max_bytes": 1 << 20})).expect(200);
-    assert!(upload(api, "big", "&dry_run_size=2000000", "").expect_problem(409, "refused").contains("quota"));
+    assert!(upload(api, "big", "&dry_run_size=2000000", "").expect_problem(409, "no_space").contains("quota"));
     api.patch(BUCKET, json!({"max_bytes": 0})).expect(200);
     upload(api, "big", "&dry_run_size=6000000000", "").expect(204);
 }
@@ -250,7 +250,7 @@ fn a_bucket_encrypts_and_retains_its_new_objects(api: &Api) {
     api.delete(&object("held/a", "")).expect(204);
     let refusal =
         api.delete(&format!("{BUCKET}/folder?prefix=held/&versions=true&confirm=true")).expect_problem(409, "refused");
-    assert!(refusal.starts_with("0 of 2 objects were deleted"), "{refusal}");
+    assert!(refusal.ends_with("so nothing was deleted"), "{refusal}");
 }
 
 fn links_end_with_their_time_and_their_key(api: &Api, s3: &S3) {

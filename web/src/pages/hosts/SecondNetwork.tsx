@@ -18,12 +18,13 @@ function Edit({ existing }: { existing: Second | undefined }) {
   const pairs = useField(listText(existing?.pairs));
   const repair = useField(existing?.repair ?? false);
   const body = { pairs: parseList(pairs.value), repair: repair.value };
+  const options = { repair: body.repair, "repair=false": !body.repair && existing?.repair };
   return (
     <ActionDialog
       title="Second network"
       submit="Save"
       blocked={body.pairs.length === 0 && "Enter a pair of subnets or addresses."}
-      command={cairn("network set", body.pairs.length > 0 ? body.pairs : ["FIRST=SECOND"], { repair: body.repair })}
+      command={cairn("network set", body.pairs.length > 0 ? body.pairs : ["FIRST=SECOND"], options)}
       seen={existing && seenSetting(existing)}
       edits={existing && body}
       run={async (headers) => {

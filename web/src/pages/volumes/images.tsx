@@ -11,7 +11,7 @@ import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Meter } from "../../ui/display";
-import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { type Volume, at } from "./dialogs";
 import { parseTags, tagText, useSettings } from "./settings";
 
@@ -60,6 +60,7 @@ function ImportVolume() {
   const [upload, setUpload] = useState<Upload>();
   const [name, template, tagsText, key] = [useField(""), useField(""), useField(""), useField("")];
   const format = useField<Format | "">("");
+  const force = useField(false);
   const settings = useSettings();
   const [templates, keys] = [useTemplates().data ?? [], useKeys().data ?? []];
   const tag = Object.entries(parseTags(tagsText.value)).map(tagText);
@@ -72,7 +73,8 @@ function ImportVolume() {
   const run = async () => {
     if (!file) return;
     const own = { name: name.value, format: format.value, encryption_key: key.value, template: template.value, tag };
-    const parameters = { ...own, ...settings.changes, qos: JSON.stringify(settings.changes.qos) };
+    const qos = JSON.stringify(settings.changes.qos);
+    const parameters = { ...own, ...settings.changes, qos, force: force.value || undefined };
     // A browser reads no answer until it has sent the whole file.
     await post({ ...parameters, dry_run: true }, file.slice(0, HEAD_SIZE));
     const [page, ask] = [location.href, askBeforeLeaving.bind(null)];
@@ -92,7 +94,7 @@ function ImportVolume() {
       title="Import an image"
       submit="Import"
       blocked={!file ? "Choose a file." : name.value === "" ? "Enter a name." : settings.problem}
-      command={cairn("volume import", [file?.name ?? "FILE", name.value || "NAME"], options)}
+      command={cairn("volume import", [file?.name ?? "FILE", name.value || "NAME"], { ...options, force: force.value })}
       run={run}
     >
       {upload && file ? (
@@ -109,6 +111,7 @@ function ImportVolume() {
           <TextField label="Name" {...name} />
           <SelectField<Format | ""> label="Format" options={[["", "Detect"], "qcow2", "raw"]} {...format} />
         </Fields>
+        <Checkbox label="Also if it is not a whole disk" {...force} />
         <Fields>
           <TextField label="Tags" placeholder="env=prod, team=db" {...tagsText} />
           {templates.length > 0 && (

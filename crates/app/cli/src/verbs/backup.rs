@@ -7,8 +7,9 @@ use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_backup::metadata_file::{self, Saved};
 use cairn_command::facts::{Destroys, Facts, file_is_stdout};
+use cairn_mds::backup_file::MAGIC;
 use clap::{Args, Subcommand};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 const NO_USERS: &str = "a recovery stops all users of the API, so only a host can decide which of them return";
@@ -66,6 +67,11 @@ fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {
 fn target(file: &Path) -> Result<PathBuf> {
     match std::fs::metadata(file) {
         Ok(found) if found.is_file() => {
+            let mut start = [0; MAGIC.len()];
+            if std::fs::File::open(file).and_then(|mut old| old.read_exact(&mut start)).is_ok() && start != MAGIC {
+                let text = format!("{} exists and is no backup of the metadata; name another file", file.display());
+                return Err(crate::exit::coded(cairn_admin::Code::Exists, text));
+            }
             std::fs::canonicalize(file).with_context(|| format!("resolve {}", file.display()))
         }
         Ok(_) => Err(usage(format!(
@@ -92,6 +98,8 @@ mod tests {
         assert_eq!(target(&file).unwrap(), file);
         std::fs::write(&file, b"older").unwrap();
         assert_eq!(target(&link).unwrap(), file);
+        std::fs::write(&file, b"QFI\xfb, a disk").unwrap();
+        assert!(target(&file).unwrap_err().to_string().contains("is no backup"));
         for other in [dir.as_path(), Path::new("/dev/null")] {
             assert!(target(other).unwrap_err().to_string().contains("is not a regular file"));
         }

@@ -25,8 +25,8 @@ pub enum NetworkCommand {
         #[arg(required = true, value_name = "FIRST=SECOND")]
         pairs: Vec<String>,
         /// Keeps the second network for rebuilds, for as long as the first one works.
-        #[arg(long)]
-        repair: bool,
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        repair: Option<bool>,
         /// Adds to the present setting instead of replacing it.
         #[arg(long)]
         add: bool,

@@ -32,7 +32,7 @@ impl BucketAccess {
             return Err(DirectError::NoGateway);
         }
         if has_lock {
-            self.refuse_if_locked(&bucket).await?;
+            self.refuse_if_locked(&bucket, "").await?;
         }
         // The shards publish their counts a little later.
         let content = match catalog.usage().await?.get(&bucket.id).filter(|usage| usage.objects > 0) {
@@ -50,7 +50,8 @@ impl BucketAccess {
         is_deleted.then_some(()).ok_or_else(changed)
     }
 
-    async fn refuse_if_locked(&self, bucket: &Bucket) -> Result {
+    /// Fails if a version whose key begins with `prefix` is locked.
+    pub(super) async fn refuse_if_locked(&self, bucket: &Bucket, prefix: &str) -> Result {
         clock::refresh(self.objects.catalog().handle()).await?;
         let check = |(key, version): (String, Which)| async move {
             match self.objects.get(bucket, &key, version, false).await {
@@ -59,9 +60,9 @@ impl BucketAccess {
                 Err(error) => Err(error),
             }
         };
-        match self.versions(bucket).try_for_each_concurrent(REQUESTS_MAX, check).await {
+        match self.versions(bucket, prefix.to_owned()).try_for_each_concurrent(REQUESTS_MAX, check).await {
             Err(Error::Locked) => Err(DirectError::Refused(format!(
-                "bucket {} has versions under a retention or a legal hold of object lock, so nothing was deleted",
+                "a retention or a legal hold of object lock keeps some of this in bucket {}, so nothing was deleted",
                 bucket.name
             ))),
             outcome => Ok(outcome?),
@@ -77,7 +78,7 @@ impl BucketAccess {
                 .map(drop)
         };
         let deletion = async {
-            self.versions(bucket).try_for_each_concurrent(REQUESTS_MAX, delete).await?;
+            self.versions(bucket, String::new()).try_for_each_concurrent(REQUESTS_MAX, delete).await?;
             self.objects.delete_bucket(bucket).await
         };
         let stays = |error| format!("the bucket stays, but some of its versions may have been deleted: {error}");
@@ -87,8 +88,9 @@ impl BucketAccess {
     fn versions<'a>(
         &'a self,
         bucket: &'a Bucket,
+        prefix: String,
     ) -> impl Stream<Item = std::result::Result<(String, Which), Error>> + 'a {
-        let (prefix, delimiter) = Default::default();
+        let delimiter = String::new();
         let first = Listing { kind: Kind::Versions, prefix, delimiter, after: None, limit: PAGE_SIZE };
         let page = move |listing: Option<Listing>| async move {
             let Some(listing) = listing else { return Ok::<_, Error>(None) };

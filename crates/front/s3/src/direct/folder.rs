@@ -107,6 +107,10 @@ impl BucketAccess {
         }
         let call = self.served_call().await?;
         let bucket = call.addressed_bucket(&self.bucket).await?;
+        let has_versions = folder.entries.iter().any(|entry| entry.version.is_some());
+        if has_versions && crate::documents::has::<s3s::dto::ObjectLockConfiguration>(&bucket) {
+            self.refuse_if_locked(&bucket, &folder.prefix).await?;
+        }
         let keys: Vec<&[ListedObject]> = folder.entries.chunk_by(|a, b| a.key == b.key).collect();
         let mut done = FolderDeletion { deleted: 0, kept: Vec::new() };
         for batch in keys.chunks(PAGE_SIZE) {

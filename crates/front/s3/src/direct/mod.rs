@@ -98,6 +98,7 @@ impl From<Failure> for DirectError {
                 Self::Refused("the policy of the bucket denies this to its owner".to_owned())
             }
             _ if *error.code() == S3ErrorCode::InvalidRange => Self::Range,
+            _ if error.code().as_str() == "QuotaExceeded" => Self::NoSpace(message),
             StatusCode::PRECONDITION_FAILED => Self::Exists,
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => Self::NotFound(message),
             StatusCode::FORBIDDEN | StatusCode::CONFLICT | StatusCode::NOT_IMPLEMENTED => Self::Refused(message),

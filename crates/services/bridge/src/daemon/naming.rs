@@ -87,7 +87,7 @@ impl Bridge {
         match self.rename_after(replica, peer, source).await {
             Ok(name) => replica.name = name,
             // A name that it cannot have here does not stop the replication.
-            Err(Error::Exists(_) | Error::Refused(_)) => {}
+            Err(Error::Exists(_) | Error::Refused(_) | Error::Used(_)) => {}
             Err(error) => return Err(error),
         }
         Ok(())

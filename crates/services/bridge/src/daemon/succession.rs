@@ -49,7 +49,7 @@ fn is_of_one_machine(tag: &str) -> bool {
 
 /// The command by which a cluster agrees to the rule of `peer`.
 pub(super) fn agreement(tag: &str, peer: &str) -> String {
-    format!("`cairn replication create --tag {} --to {peer}`", shell_quote(tag))
+    format!("`cairn replication create --tag {} --to {peer}`", shell_quote(tag.replace(',', r"\,")))
 }
 
 /// One of two clusters in which a volume is writable.

@@ -244,7 +244,7 @@ impl Bridge {
             match self.step_towards(group, order.to.as_deref()).await {
                 Ok(Step::HandOver(_) | Step::Fetch) => moving.extend_from_slice(group),
                 // The report has the refusal.
-                Ok(Step::Stay(_)) | Err(Error::Refused(_) | Error::Invalid(_)) => {}
+                Ok(Step::Stay(_)) | Err(Error::Refused(_) | Error::Used(_) | Error::Invalid(_)) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -238,7 +238,8 @@ impl World for StorageHost {
         let secret = self.objects.secret(self.settings().text("secret"))?;
         Ok(Secret {
             version: text(&secret["metadata"]["resourceVersion"]).to_owned(),
-            password: secret_field(&secret, "password"),
+            // The commands to which it is piped read it so.
+            password: secret_field(&secret, "password").trim().to_owned(),
             owner: secret_field(&secret, "owner"),
             cluster: secret_field(&secret, "cluster"),
             servers: secret_field(&secret, "servers"),

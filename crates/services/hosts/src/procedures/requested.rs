@@ -54,6 +54,12 @@ fn join_ha(context: &dyn HostContext, HaNodeOptions { spare, migration_uri }: Ha
     if migration_uri.is_some() && settings.libvirt_uri.is_none() {
         bail!("it allows no libvirt domains, so it takes no `migration_uri`");
     }
+    let find = async |local: &cairn_admin::Local| {
+        Ok(cairn_ha::operations::find_member(&crate::store(local), &settings.node).await?)
+    };
+    let present = context.with_local(find)?;
+    let spare = spare.or(present.as_ref().map(|member| member.spare)) == Some(true);
+    let migration_uri = migration_uri.or(present.and_then(|member| member.migration_uri));
     membership::join_ha(context, &settings, spare, migration_uri)?;
     Ok(HostSteps { steps: vec![format!("join high availability as {}", settings.node)], notes: Vec::new() })
 }

@@ -237,8 +237,9 @@ pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation:
     let is_local = !matches!(operation, Operation::Move | Operation::Failover | Operation::Switchover);
     match (sentences.join(". "), holder) {
         _ if obstacles.is_empty() => Ok(()),
-        (text, Some(holder)) if is_local && !obstacles.iter().any(is_permanent) => Err(Error::InUse { holder, text }),
-        (text, _) => Err(Error::Refused(text)),
+        (text, _) if !is_local || obstacles.iter().any(is_permanent) => Err(Error::Refused(text)),
+        (text, Some(holder)) => Err(Error::InUse { holder, text }),
+        (text, None) => Err(Error::Used(text)),
     }
 }
 

@@ -142,6 +142,9 @@ async fn inspect(local: &Local, request: &Import, input: &mut Input) -> Result<(
         Format::Raw => input.size(),
         Format::Qcow2 => Some(Header::parse(&head)?.disk_size),
     };
+    if let Some(size) = disk_size.filter(|_| format == Format::Raw) {
+        request.check_whole(&head, size)?;
+    }
     match disk_size.max(input.size()) {
         Some(size) if size > DISK_SIZE_MAX => {
             Err(Error::Refused(format!("the image has {size} bytes, and at most 1 PiB is imported")).into())

@@ -54,6 +54,11 @@ impl Output {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         if found.is_file() {
+            // Its writer would go on with the file that has lost the name.
+            let old = File::open(path).map(|old| super::writers::Unwritten::begin(&Arc::new(old)));
+            if let Ok(Err(super::ImageTransferError::InUse(why))) = old {
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("it is in use: {why}")));
+            }
             return Self::create(path.canonicalize()?, overwrite);
         }
         if !found.is_block_device() {

@@ -38,6 +38,9 @@ impl Unwritten {
                 return Err(ImageTransferError::InUse("a program such as QEMU has locked it for writing"));
             }
         }
+        if backs_writable_loop_device(file) {
+            return Err(ImageTransferError::InUse("a loop device can write to it"));
+        }
         let mut exclusive = None;
         if file.metadata().map_err(ImageTransferError::Read)?.file_type().is_block_device() {
             match File::options()
@@ -60,6 +63,14 @@ impl Unwritten {
         }
         Ok(())
     }
+}
+
+fn backs_writable_loop_device(file: &File) -> bool {
+    let Ok(path) = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())) else { return false };
+    std::fs::read_dir("/sys/block").into_iter().flatten().flatten().any(|device| {
+        let read = |name: &str| std::fs::read_to_string(device.path().join(name)).unwrap_or_default();
+        path.to_str() == Some(read("loop/backing_file").trim_end()) && read("ro").trim_end() == "0"
+    })
 }
 
 fn state_of(file: &File) -> Result<[i64; 3]> {

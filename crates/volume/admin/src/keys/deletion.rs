@@ -44,7 +44,7 @@ pub async fn delete(
             user => user,
         };
         if let Some(user) = user {
-            return Err(Error::Refused(format!("key {} is in use: {user}", key.name)));
+            return Err(Error::Used(format!("key {} is in use: {user}", key.name)));
         }
         let mut batch = unmark.clone().expect(&record, revision).delete(&record).delete(format!("{NAMES}{}", key.name));
         for prefix in [format!("encryption/loaded/{}/", key.id), buckets_prefix(&key.id)] {

@@ -22,9 +22,9 @@ const PAIRS_MAX: usize = 1000;
 pub struct SecondNetworkSetting {
     /// Each is `FIRST=SECOND`: the two addresses of a host, or two subnets in which each host has the same number.
     pub pairs: Vec<String>,
-    /// Keeps the second network for rebuilds, for as long as the first one works.
-    #[serde(default)]
-    pub repair: bool,
+    /// Keeps the second network for rebuilds, for as long as the first one works. Default: as it is.
+    #[schema(nullable = false)]
+    pub repair: Option<bool>,
     /// Adds to the present setting instead of replacing it.
     #[serde(default)]
     pub add: bool,
@@ -42,7 +42,7 @@ pub async fn set(client: &LocalClient, setting: &SecondNetworkSetting) -> Result
     let edit = |networks: &mut Networks| {
         networks.pairs.retain(|pair| setting.add && !given.contains(pair));
         networks.pairs.extend(&given);
-        networks.is_for_repair = setting.repair || (setting.add && networks.is_for_repair);
+        networks.is_for_repair = setting.repair.unwrap_or(networks.is_for_repair);
         validate(networks, &servers)
     };
     update(client, &edit).await?;

@@ -118,7 +118,7 @@ async fn sweep(local: &Local) -> Result<(Timestamp, Result<()>)> {
         {
             if let Err(error) = expire(local, stored).await {
                 tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);
-                if !matches!(error, Error::Refused(_) | Error::InUse { .. }) {
+                if !matches!(error, Error::Refused(_) | Error::Used(_) | Error::InUse { .. }) {
                     purged = Err(error);
                 }
             }

@@ -7,7 +7,7 @@ use crate::exit::usage;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::units::{format_seconds, format_time, period, rate};
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use cairn_bridge::mirror::{self, Destination, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, GroupDetails, GroupDisk, GroupPoint, NewReplication, RecoveryTest, Replication,

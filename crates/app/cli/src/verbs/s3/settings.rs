@@ -77,11 +77,11 @@ pub enum SettingsCommand {
     SetObjectLock {
         /// The name of the bucket.
         bucket: String,
-        /// The mode of that retention. Without it, new objects get none.
-        #[arg(long, value_parser = ["governance", "compliance"], requires = "days")]
+        /// The mode of that retention, or none. Default: as it is.
+        #[arg(long, value_parser = ["governance", "compliance", "none"])]
         mode: Option<String>,
         /// Its length.
-        #[arg(long, value_name = "COUNT", requires = "mode")]
+        #[arg(long, value_name = "COUNT")]
         days: Option<i32>,
         /// Does not ask for confirmation.
         #[arg(long, short)]
@@ -127,8 +127,17 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
             confirm::require(*yes, &format!("object lock cannot be switched off again for bucket {bucket}"))?;
             let mode_of =
                 |text: &str| if text == "compliance" { RetentionMode::Compliance } else { RetentionMode::Governance };
-            let lock = ObjectLock { mode: mode.as_deref().map(mode_of), days: *days };
-            with_bucket(context, bucket, async |it| Ok(it.set_object_lock(lock).await?))
+            with_bucket(context, bucket, async |it| {
+                let is_removed = mode.as_deref() == Some("none");
+                let old = it.settings().await?.object_lock.filter(|_| !is_removed);
+                let mode =
+                    mode.as_deref().filter(|_| !is_removed).map(mode_of).or(old.as_ref().and_then(|old| old.mode));
+                let days = days.or(old.and_then(|old| old.days));
+                if mode.is_some() != days.is_some() {
+                    return Err(usage("a retention needs both --mode and --days"));
+                }
+                Ok(it.set_object_lock(ObjectLock { mode, days }).await?)
+            })
         }
         SettingsCommand::SetPublicAccess { bucket, state } => {
             change_access(context, bucket, async |it| it.block_public_access(state == "blocked").await)
