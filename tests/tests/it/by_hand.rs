@@ -312,7 +312,7 @@ fn attributes(node: &Node) {
     node.cairn(&["set-attr", "-p", "/", "replicas=1", "tier=3", "colour=red"]).must_fail("one of three", 2, "colour");
     assert_eq!(node.json(&["get-attr", "-p", "/"]), shown, "none of several is set when one is wrong");
     let words = ["set-config", "mds.wd.verify_chunks=9", "mds.wd.offline_tout=soon"];
-    node.cairn(&words).must_fail("one of two parameters", 2, "mds.wd.offline_tout is a number");
+    node.cairn(&words).must_fail("one of two parameters", 2, "mds.wd.offline_tout: `soon` is not a duration");
     assert_eq!(node.json(&["get-config"])["mds.wd.verify_chunks"], "2", "none of several is set when one is wrong");
     node.cairn(&["set-config", "nonsense"]).must_fail("no pair", 2, "is not key=value");
     let outcome = node.cairn(&["get-attr", "-p", "/nowhere"]);

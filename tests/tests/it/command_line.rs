@@ -105,7 +105,8 @@ fn usage_errors_and_text_become_json_and_data_stays() {
     for option in ["-o json", "-ojson", "-o=json", "--output json", "--output=json"] {
         let line = format!("volume nothing {option}");
         let outcome = run(&line);
-        let error = json!({"kind": "usage", "exit_code": 2, "message": "unrecognized subcommand 'nothing'"});
+        let error =
+            json!({"code": "invalid", "kind": "usage", "exit_code": 2, "message": "unrecognized subcommand 'nothing'"});
         assert_eq!(one_value(&line, &outcome), json!({"ok": false, "error": error}));
         assert_eq!((outcome.code, &outcome.stderr), (2, &text.stderr));
     }

@@ -47,7 +47,7 @@ fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
     let when_free = |words: &[&str]| {
         poll("the drive is free", HANGS, || Some(node.cairn(words)).filter(|it| !it.stderr.contains("is in use")))
     };
-    when_free(&["prepare-drive", device]).must_fail("no terminal", 1, "confirm with --yes");
+    when_free(&["prepare-drive", device]).must_fail("no terminal", 2, "confirm with --yes");
     let fstab = when_free(&["prepare-drive", device, "--noboot", "-y"]).must_succeed("prepare-drive");
     let partition = format!("{device}p1");
     let uuid =

@@ -29,7 +29,11 @@ fn input_is_read_as_people_type_it() {
     let wrong = second.with_password(&["auth-node", "-b", &list], "wrong password\n");
     wrong.must_fail("a wrong password", 4, "wrong password for cluster hand");
     assert!(!wrong.stderr.contains("node auth"), "{wrong:?}");
-    second.cairn(&["auth-node", "-b", &list, "--password-file", "/dev/zero"]).must_fail("no end", 2, "longer than");
+    second.cairn(&["auth-node", "-b", &list, "--password-file", "/dev/zero"]).must_fail(
+        "no end",
+        2,
+        "larger than 1 MiB",
+    );
     second.cairn(&["auth-node", "-b", "2510"]).must_fail("a port alone", 2, "is only a port");
     second.with_password(&["auth-node", "-b", &list], &format!("\u{feff}{PASSWORD}")).must_succeed("with a BOM");
 

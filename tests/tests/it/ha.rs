@@ -206,7 +206,7 @@ fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     site.done("node resume a");
     assert!(site.done("get-config").contains("offline_tout=300\n"));
 
-    site.run("cluster stop").must_fail("without confirmation", 1, "--yes");
+    site.run("cluster stop").must_fail("without confirmation", 2, "--yes");
     let stopped = site.run("cluster stop --yes");
     assert!(stopped.code == 0 && stopped.stderr.contains("  waiting for "), "{}", stopped.text());
     let count = |start: &str| site.lines("history").iter().filter(|line| line.starts_with(start)).count();

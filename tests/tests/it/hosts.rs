@@ -114,12 +114,12 @@ fn disks_are_added_replaced_and_removed_with_one_command_each() {
     site.nodes[2].start("new", &["cs", "run", "-r", "new/cs"]);
     site.check(4);
     assert!(done(&site.nodes[2], &format!("disk add new {options}")).contains("in service as CS#1028"));
-    run(&site.nodes[0], "disk remove 1027").must_fail("no terminal", 1, "--yes");
+    run(&site.nodes[0], "disk remove 1027").must_fail("no terminal", 2, "--yes");
     done(&site.nodes[2], &format!("disk replace disk3 new -y {options}"));
     assert!(done(&site.nodes[0], "disk remove 1027").contains("removed already"));
     site.nodes[2].stop("cs3");
     site.check(3);
-    run(&site.nodes[2], &format!("disk add disk3 {options}")).must_fail("erasing without consent", 1, "--yes");
+    run(&site.nodes[2], &format!("disk add disk3 {options}")).must_fail("erasing without consent", 2, "--yes");
 
     site.nodes[2].stop("new");
     std::fs::remove_dir_all(site.scratch.path().join("new/cs")).expect("lose the disk");
@@ -221,7 +221,7 @@ fn a_raw_disk_is_replaced_when_its_name_is_gone_and_erased_only_with_consent() {
     assert!(said.contains("give CS#1028 this disk"), "{said}");
 
     std::fs::remove_dir_all(serve_once(&mut site, said)).expect("lose the directory");
-    run(&site.nodes[2], &format!("disk add {name} {options}")).must_fail("the store of a member", 1, "--yes");
+    run(&site.nodes[2], &format!("disk add {name} {options}")).must_fail("the store of a member", 2, "--yes");
     let said = done(&site.nodes[2], &format!("disk add {name} -y {options}"));
     assert!(said.contains("1. drop CS#1028") && said.contains("2. create"), "{said}");
     serve_once(&mut site, said);

@@ -299,7 +299,7 @@ fn only_administrators_download_the_metadata_and_the_bundle_and_use_the_stores()
     }
     let revision =
         api.put("/kv?key=note&revision=0", json!({"value": "the user's secret"})).expect(200)["revision"].clone();
-    api.put("/kv?key=note&revision=0", json!({"value": "other"})).expect_problem(409, "refused");
+    api.put("/kv?key=note&revision=0", json!({"value": "other"})).expect_problem(409, "exists");
     assert_eq!(Some(api.get("/kv?key=note").expect(200)), cluster.json(&["kv", "get", "note"]));
 
     let read = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).expect("read a secret").trim().to_owned();

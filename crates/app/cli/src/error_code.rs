@@ -22,7 +22,7 @@ pub fn failure_of(result: &anyhow::Result<i32>) -> Option<Failure> {
 
 pub fn of(error: &anyhow::Error) -> Option<Code> {
     match exit::code_of(error) {
-        exit::USAGE => Some(Code::Invalid),
+        exit::USAGE => Some(error.downcast_ref::<exit::Coded>().map_or(Code::Invalid, |error| error.code)),
         exit::UNREACHABLE => Some(Code::Unavailable),
         exit::REFUSED => Some(Code::Unauthenticated),
         exit::REVOKED => Some(Code::Forbidden),

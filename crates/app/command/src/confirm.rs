@@ -48,6 +48,14 @@ pub fn with_consent<T>(yes: bool, operation: impl Fn(Consent) -> Result<T>) -> R
     operation(Consent::Given)
 }
 
+/// For the commands that end with [`exit::USAGE`] when they lack `--yes`.
+pub fn as_usage(mut error: anyhow::Error) -> anyhow::Error {
+    if let Some(coded) = error.downcast_mut::<exit::Coded>().filter(|coded| coded.code == Code::Unconfirmed) {
+        coded.exit_code = exit::USAGE;
+    }
+    error
+}
+
 /// False without a terminal.
 fn asked(consequence: &str) -> Result<bool> {
     match ask(&format!("{consequence}. Go on?"))? {

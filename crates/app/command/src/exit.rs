@@ -43,12 +43,13 @@ pub fn usage(text: impl Into<String>) -> anyhow::Error {
 #[error("{text}")]
 pub struct Coded {
     pub code: Code,
+    pub exit_code: i32,
     text: String,
 }
 
 /// An error that ends the program with [`FAILED`], and has `code` in its JSON.
 pub fn coded(code: Code, text: impl Into<String>) -> anyhow::Error {
-    anyhow::Error::from(Coded { code, text: text.into() })
+    anyhow::Error::from(Coded { code, exit_code: FAILED, text: text.into() })
 }
 
 /// The exit code for an error chain.
@@ -56,6 +57,9 @@ pub fn code_of(error: &anyhow::Error) -> i32 {
     for cause in error.chain() {
         if let Some(Ended { code, .. }) = cause.downcast_ref::<Ended>() {
             return *code;
+        }
+        if let Some(Coded { exit_code, .. }) = cause.downcast_ref() {
+            return *exit_code;
         }
         match cause.downcast_ref::<ConnectError>() {
             Some(ConnectError::Unreachable { refused: Some(AuthError::Password | AuthError::Expelled), .. }) => {

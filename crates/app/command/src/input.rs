@@ -9,7 +9,11 @@ use std::path::Path;
 /// A text, however its editor has saved it.
 pub fn text(path: &Path) -> Result<String> {
     let read = if path == Path::new("-") { text::read(std::io::stdin()) } else { text::read_file(path) };
-    read.with_context(|| format!("read {}", name_of(path)))
+    let explain = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => usage(error.to_string()),
+        _ => error.into(),
+    };
+    read.map_err(explain).with_context(|| format!("read {}", name_of(path)))
 }
 
 /// The first line of a file, without the white space around it. Of standard input it takes only the next line.

@@ -14,7 +14,9 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     assert_eq!(Some(template), cluster.json(&["template", "info", "api/gold"]));
     assert_eq!(api.patch("/templates/api%2Fgold", json!({"tier": 1})).expect(200)["iops_limit"], 500);
     let new = json!({"name": "api life", "size": 8 * MIB, "template": "api/gold", "tags": {"a": "1", "b": "2"}});
-    let volume = api.post("/volumes", new.clone()).expect(201);
+    let mut volume = api.post("/volumes", new.clone()).expect(201);
+    let warnings = volume.as_object_mut().expect("an object").remove("warnings").expect("its tier has no disk");
+    assert!(warnings[0].as_str().is_some_and(|text| text.starts_with("no chunk server is in tier 1")), "{warnings}");
     assert_eq!((&volume["replicas"], &volume["tier"]), (&json!("2:1"), &json!(1)));
     api.post("/volumes", new).expect_problem(409, "exists");
     api.delete("/templates/api%2Fgold").expect(204);

@@ -44,6 +44,8 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     a.done("export create shared --to quickstart2 --read-only");
     b.assert_content("shared@first --read-only", &first);
     b.refused(&format!("nbd serve shared --no-tcp --unix {}/s.sock", a.root.display()), "exported read-only");
+    a.refused("export create shared --to quickstart2", "exported read-only to quickstart2 already");
+    a.done("export delete shared --to quickstart2");
     a.done("export create shared --to quickstart2");
     let mut disk = b.attach("shared");
     disk.write(&mut content, 4096..MIB + 4096);

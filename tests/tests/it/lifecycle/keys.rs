@@ -82,7 +82,7 @@ fn a_key_is_deleted_only_when_nothing_uses_it() {
         let detail = api.delete("/keys/k").expect_problem(409, "in_use");
         assert!(detail.contains(user), "{detail}");
     };
-    site.node.cairn(&["key", "delete", "k"]).must_fail("no terminal", 1, "--yes");
+    site.node.cairn(&["key", "delete", "k"]).must_fail("no terminal", 2, "--yes");
     api.with_role("operator").delete("/keys/k").expect_problem(403, "forbidden");
     let volume = api.post("/volumes", json!({"name": "v", "size": 4096, "encryption_key": "k"})).expect(201);
     in_use("volume v");

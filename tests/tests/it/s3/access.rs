@@ -109,7 +109,7 @@ fn a_user_reaches_only_what_was_granted() {
     cairn(&["user", "delete", "bob"]).must_succeed("delete the user");
     assert_eq!(api.get("/s3/buckets/bobs").expect(200)["owner"], "ann");
     assert_eq!(api.with_role("operator").delete("/s3/buckets/bobs").status, 403);
-    cairn(&["bucket", "delete", "bobs"]).must_fail("without confirmation", 1, "--yes");
+    cairn(&["bucket", "delete", "bobs"]).must_fail("without confirmation", 2, "--yes");
     cairn(&["bucket", "delete", "bobs", "--yes"]).must_succeed("delete the bucket");
     ann.put("/bobs", "").ok();
     ann.get("/bobs/k").fails(404, "NoSuchKey");

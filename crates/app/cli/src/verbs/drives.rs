@@ -119,7 +119,8 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
     }
     eprintln!("{device} has {} and is not in use. It holds:", cairn_types::format_size(candidate.size()));
     candidate.contents.iter().for_each(|line| eprintln!("  {line}"));
-    crate::confirm::require(args.yes, &format!("this destroys all data on {device}"))?;
+    crate::confirm::require(args.yes, &format!("this destroys all data on {device}"))
+        .map_err(crate::confirm::as_usage)?;
     let prepared = candidate.prepare(args.ssd, |step| eprintln!("{step}"))?;
     let cluster = context.name().unwrap_or("cairn");
     let kind = if args.ssd { "ssd" } else { "cs" };

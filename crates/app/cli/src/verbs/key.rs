@@ -141,7 +141,7 @@ pub enum KeyCommand {
 
 pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
     if let KeyCommand::Delete { name, yes } = command {
-        crate::confirm::require(*yes, &format!("this deletes key {name}"))?;
+        crate::confirm::require(*yes, &format!("this deletes key {name}")).map_err(crate::confirm::as_usage)?;
     }
     context.with_local(async |local| {
         Ok(match command {

@@ -57,7 +57,7 @@ fn find(context: &Context, id: &str) -> Result<Client> {
 fn evict(context: &Context, Client { id, address, locks, .. }: &Client, yes: bool) -> Result<()> {
     let locks = if locks.len() == 1 { "1 lock".to_owned() } else { format!("{} locks", locks.len()) };
     let loss = format!("client at {address} loses its open files and {locks}, and programs that use them may fail");
-    crate::confirm::require(yes, &format!("the {loss}"))?;
+    crate::confirm::require(yes, &format!("the {loss}")).map_err(crate::confirm::as_usage)?;
     context.with_cluster(async |client, cluster| Ok(clients::evict(&Handle::attach(client, cluster), id).await?))
 }
 

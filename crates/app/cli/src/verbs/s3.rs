@@ -371,6 +371,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<Report> {
             confirm::with_consent(*yes, |consent| {
                 objects::with_bucket(context, bucket, async |it| Ok(it.delete_bucket(Some(&id), consent).await?.into()))
             })
+            .map_err(confirm::as_usage)
         }
     }
 }

@@ -135,6 +135,8 @@ mod tests {
         // Credentials go with their target, and access keys with their user. Objects get the new store's root key.
         let implied = [crate::targets::CREDENTIALS, "s3/keys/", "s3/secrets/"];
         for prefix in cairn_service::secrets::PREFIXES {
+            // A record that a recovery has set aside is backed up once it is resumed.
+            let prefix = prefix.strip_prefix(cairn_service::secrets::STOPPED).unwrap_or(prefix);
             assert!(implied.contains(&prefix) || kinds().any(|kind| kind.prefix.starts_with(prefix)), "{prefix}");
         }
     }

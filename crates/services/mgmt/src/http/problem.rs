@@ -32,9 +32,9 @@ pub struct Problem {
     #[serde(skip_serializing_if = "Option::is_none")]
     needs: Option<&'static str>,
     /// With the code `unconfirmed`, what the request would destroy.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    destroys: Vec<String>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    #[schema(required = false, value_type = Vec<String>)]
+    destroys: Box<[String]>,
     #[serde(skip)]
     retry_after_seconds: Option<u32>,
     #[serde(skip)]
@@ -61,7 +61,7 @@ impl Problem {
             code,
             detail,
             needs: None,
-            destroys: Vec::new(),
+            destroys: Box::default(),
             retry_after_seconds: None,
             is_partial: false,
         }
@@ -239,7 +239,7 @@ impl From<cairn_admin::Error> for Problem {
             Partial(error) => Self::from(*error).partial(),
             Unconfirmed(loss) => {
                 let problem = Self::coded(Code::Unconfirmed, format!("{loss}; confirm with ?{CONFIRM}=true"));
-                Self { destroys: loss.items, ..problem.needing(CONFIRM) }
+                Self { destroys: loss.items.into(), ..problem.needing(CONFIRM) }
             }
             _ => Self::of(&error),
         }

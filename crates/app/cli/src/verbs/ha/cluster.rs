@@ -67,7 +67,7 @@ pub fn run(context: &Context, command: &PowerCommand) -> Result<()> {
 
 fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
     let consequence = format!("this stops all HA resources, clients and servers of cluster {}", context.name()?);
-    crate::confirm::require(yes, &consequence)?;
+    crate::confirm::require(yes, &consequence).map_err(crate::confirm::as_usage)?;
     let sequence = patience.sequence();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Some(units) = Units::find(context.name()?)

@@ -42,5 +42,5 @@ pub fn run_procedure(
 
 fn confirm(consent: Consent) -> Result<()> {
     let confirm = if consent == Consent::Needed { crate::confirm::require } else { crate::confirm::on_terminal };
-    confirm(consent == Consent::Given, "nothing of this plan is done yet")
+    confirm(consent == Consent::Given, "nothing of this plan is done yet").map_err(crate::confirm::as_usage)
 }

@@ -89,7 +89,8 @@ pub fn delete(context: &Context, bucket: &str, key: &str, with_versions: bool, y
     }
     let noun = if with_versions { "version(s)" } else { "object(s)" };
     let size = size_text(summary.bytes);
-    crate::confirm::require(yes, &format!("this deletes {} {noun} ({size}) below {place}", summary.objects))?;
+    crate::confirm::require(yes, &format!("this deletes {} {noun} ({size}) below {place}", summary.objects))
+        .map_err(crate::confirm::as_usage)?;
     let done = with_bucket(context, bucket, async |it| Ok(it.delete_folder(&folder).await?))?;
     let failed = done.kept.into_iter().map(|(key, why)| Failure { key, reason: why.to_string() }).collect();
     Ok(Tally { objects: done.deleted, failed }.report("deleted"))

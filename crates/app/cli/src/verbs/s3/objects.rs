@@ -208,7 +208,7 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
 fn delete(context: &Context, object: &ObjectArgs, yes: bool) -> Result<Report> {
     let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
     let what = format!("{version}{} in bucket {}", object.key, object.bucket);
-    crate::confirm::require(yes, &format!("this deletes {what}"))?;
+    crate::confirm::require(yes, &format!("this deletes {what}")).map_err(crate::confirm::as_usage)?;
     let (is_deleted, is_folder) = with_bucket(context, &object.bucket, async |it| {
         let is_deleted = it.delete(object.name(), None).await?;
         let prefix = folders::prefix_of(&object.key);

@@ -124,7 +124,8 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
             with_bucket(context, bucket, async |it| Ok(it.set_encryption(encryption).await?))
         }
         SettingsCommand::SetObjectLock { bucket, mode, days, yes } => {
-            confirm::require(*yes, &format!("object lock cannot be switched off again for bucket {bucket}"))?;
+            confirm::require(*yes, &format!("object lock cannot be switched off again for bucket {bucket}"))
+                .map_err(confirm::as_usage)?;
             let mode_of =
                 |text: &str| if text == "compliance" { RetentionMode::Compliance } else { RetentionMode::Governance };
             with_bucket(context, bucket, async |it| {
