@@ -5,6 +5,13 @@ use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use serde_json::{Value, json};
 
+/// The answer to a change without its warning, which a listing does not repeat.
+fn warned_of_its_tier(mut volume: Value) -> Value {
+    let warnings = volume.as_object_mut().expect("an object").remove("warnings").expect("its tier has no disk");
+    assert!(warnings[0].as_str().is_some_and(|text| text.starts_with("no chunk server is in tier 1")), "{warnings}");
+    volume
+}
+
 #[test]
 fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     let cluster = Cluster::shared();
@@ -14,9 +21,7 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     assert_eq!(Some(template), cluster.json(&["template", "info", "api/gold"]));
     assert_eq!(api.patch("/templates/api%2Fgold", json!({"tier": 1})).expect(200)["iops_limit"], 500);
     let new = json!({"name": "api life", "size": 8 * MIB, "template": "api/gold", "tags": {"a": "1", "b": "2"}});
-    let mut volume = api.post("/volumes", new.clone()).expect(201);
-    let warnings = volume.as_object_mut().expect("an object").remove("warnings").expect("its tier has no disk");
-    assert!(warnings[0].as_str().is_some_and(|text| text.starts_with("no chunk server is in tier 1")), "{warnings}");
+    let volume = warned_of_its_tier(api.post("/volumes", new.clone()).expect(201));
     assert_eq!((&volume["replicas"], &volume["tier"]), (&json!("2:1"), &json!(1)));
     api.post("/volumes", new).expect_problem(409, "exists");
     api.delete("/templates/api%2Fgold").expect(204);
@@ -29,7 +34,7 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     assert_eq!(seen["items"][0]["values"], json!({"name": "api life", "tags": {"a": "1", "b": "2"}}));
     let as_seen = api.with_header("cairn-precondition", seen["items"][0]["precondition"].as_str().expect("text"));
     let change = json!({"name": "api-life", "iops_limit": 0, "tags": {"a": null, "api-life": ""}});
-    let changed = as_seen.patch("/volumes/api%20life", change).expect(200);
+    let changed = warned_of_its_tier(as_seen.patch("/volumes/api%20life", change).expect(200));
     as_seen.delete(&format!("/volumes/{}", volume["id"])).expect_problem(412, "changed");
     api.get("/preconditions?path=/users&fields=name").expect_problem(403, "forbidden");
     api.get("/preconditions?path=/events/stream&fields=name").expect_problem(400, "invalid");
