@@ -64,6 +64,11 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn new(program: Program<'a>, front: Front, label: &str) -> Self {
+        Self::start_on(program, front, label, true)
+    }
+
+    /// Scenes that share a cluster need a host each for their attachments.
+    fn start_on(program: Program<'a>, front: Front, label: &str, has_own_host: bool) -> Self {
         let name = format!("guest-{front:?}-{label}").to_lowercase();
         let client = Client::new(front);
         let dir = tempfile::tempdir().expect("make a directory");
@@ -71,7 +76,7 @@ impl<'a> Scene<'a> {
         let mut scene = Self { program, front, name: name.clone(), host, dir, server: None, client };
         scene.done(&format!("volume create {name} 4M"));
         scene.done(&format!("snapshot create {name} empty"));
-        if scene.is_attached() {
+        if scene.is_attached() && has_own_host {
             scene.host.clone_from(&name);
         } else if scene.is_csi() {
             "worker1".clone_into(&mut scene.host);
@@ -130,9 +135,10 @@ impl<'a> Scene<'a> {
         self.server = Some(match self.front {
             Front::NbdServe => serve(format!("nbd serve {} --no-tcp --unix {socket}", self.name)),
             Front::VhostServe => serve(format!("vhost serve {} --unix {socket}", self.name)),
-            Front::AttachedNbd | Front::AttachedVhost => {
+            Front::AttachedNbd | Front::AttachedVhost if self.host == self.name => {
                 serve(format!("attach serve --threads 1 --host-name {}", self.host))
             }
+            Front::AttachedNbd | Front::AttachedVhost => serve("attach serve --threads 1".to_owned()),
             Front::CsiSocket => lease::restart_node(&(self.program)(), dir, &self.name),
             Front::CsiDevice => blocks::start_devices((self.program)(), dir),
         });
@@ -493,7 +499,7 @@ fn a_claim_ends_with_a_reboot_of_its_host_or_a_detach_there() {
     let cluster = Cluster::start(2 * HANGS);
     let program = || cluster.command(process::binary());
     let rollback = |scene: &Scene<'_>| scene.cairn(&format!("volume rollback {}@empty --yes", scene.name));
-    let mut attached = Scene::new(&program, Front::AttachedNbd, "detach");
+    let mut attached = Scene::start_on(&program, Front::AttachedNbd, "detach", false);
     attached.stop(libc::SIGKILL);
     rollback(&attached).must_fail("its guest may run", 1, &attached.host);
     attached.done(&format!("volume detach {} --force", attached.name));
