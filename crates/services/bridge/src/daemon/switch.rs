@@ -389,7 +389,7 @@ impl Bridge {
         if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
             let how = "stop its clients there first. `failback --prepare` sends the changes while they run";
             if !self.site.is_of_accepted_machine(group[0].id()).await? {
-                return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
+                return Err(Error::Used(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
             }
         }
         let _stopped = self.site.give_way(group.iter().map(Tracked::id)).await?;
@@ -450,5 +450,5 @@ fn in_use(volume: &Tracked, who: &str, is_move: bool) -> Error {
     } else {
         "in the cluster of its primary; stop its clients first"
     };
-    Error::Refused(format!("volume {} is in use by {who} {how}", volume.name))
+    Error::Used(format!("volume {} is in use by {who} {how}", volume.name))
 }
