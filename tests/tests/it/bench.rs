@@ -108,6 +108,8 @@ fn the_paths_suite_measures_with_and_without_a_local_replica_and_checks_its_link
             assert!(figure("wakeups") > figure("wakeups_client") && figure("wakeups_client") > 0.0, "{row}");
         }
     }
+    let attached = |name: &str| rows[0]["attached"][name].as_f64().expect("a number");
+    assert!(attached("cpu_thread_us") > 0.0 && attached("cpu_thread_us") < attached("cpu_us"), "{}", rows[0]);
     let all_over_tcp = process::run(paths_suite(scratch.path()).env("CAIRN_LINKS", "tcp"), HANGS);
     all_over_tcp.must_fail("no local link", 1, "is not over a Unix socket alone");
     assert_eq!(std::fs::read_dir(scratch.path()).expect("list").count(), 0);
@@ -139,6 +141,22 @@ fn the_backup_suite_compares_files_with_restic_and_verifies_what_it_restores() {
     let units: Vec<_> = lines.iter().map(|line| line["unit"].as_str().expect("a unit")).collect();
     assert_eq!(units, ["x", "x", "x", "MB", "MB"]);
     assert!(lines.iter().all(|line| line["value"].as_f64() > Some(0.0)) && lines[4]["ok"] == true, "{text}");
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_tools_suite_times_stock_programs_and_verifies_their_results() {
+    crate::needs_fuse!();
+    crate::needs!("qemu-nbd");
+    let scratch = scratch();
+    let mut command = Command::new(process::binary());
+    command.args(["-o", "json", "bench", "--suite", "tools", "--scale", "2", "--raw-dir"]).arg(scratch.path());
+    let text = process::run(&mut command, 4 * HANGS).must_succeed("the suite");
+    let lines: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    for name in ["qemu-img map, aged", "fstrim's requests, huge", "4 commands", "cp -a from a directory, sparse-files"]
+    {
+        assert!(lines.iter().any(|line| line["name"] == name && line["value"].as_f64() > Some(0.0)), "{name}: {text}");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Clients of the vhost-user-blk and NBD servers, and the loop that drives them as a hypervisor's I/O thread would.
 
 use super::interrupt;
-use super::load::{Samples, Shape};
+use super::load::{Samples, Seconds, Shape};
 use anyhow::{Context, Result, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use cairn_stdx::Rng;
@@ -42,6 +42,7 @@ pub(super) fn drive(client: &mut dyn Client, shape: &Shape, span: u64) -> Result
     let begun = Instant::now();
     let mut latency = super::report::histogram()?;
     let mut operations = 0u64;
+    let mut seconds = Seconds::default();
     // When each slot's operation began, and whether a flush is still to follow it.
     let mut slots = vec![(begun, false); shape.depth as usize];
     let mut free: Vec<usize> = (0..slots.len()).collect();
@@ -58,14 +59,16 @@ pub(super) fn drive(client: &mut dyn Client, shape: &Shape, span: u64) -> Result
             client.start(slot, if is_write { Request::Write(offset) } else { Request::Read(offset) })?;
         }
         if free.len() == slots.len() {
-            return Ok(Samples { latency, operations, elapsed: begun.elapsed() });
+            return Ok(Samples { latency, operations, elapsed: begun.elapsed(), seconds });
         }
         client.wait(&mut completed)?;
         for slot in completed.drain(..) {
             if std::mem::take(&mut slots[slot].1) {
                 client.start(slot, Request::Flush)?;
             } else {
-                latency.saturating_record(slots[slot].0.elapsed().as_nanos() as u64);
+                let now = Instant::now();
+                latency.saturating_record((now - slots[slot].0).as_nanos() as u64);
+                seconds.count(now - begun);
                 operations += 1;
                 free.push(slot);
             }

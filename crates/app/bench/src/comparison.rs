@@ -116,20 +116,25 @@ fn print(rows: &[Row]) {
             println!("{}: {}; stores on {stores}", topology.word(), topology.description());
         }
         println!(
-            "{:<26}{:<8}      op/s     MiB/s   mean us  cpu us/op    client  wake-ups/op    client",
+            "{:<26}{:<8}      op/s     MiB/s   mean us       p99     p99.9  cpu us/op    client    thread  \
+             wake-ups/op    client",
             "load", "path"
         );
         for row in group {
             for (path, measured) in
                 [("library", &row.library), ("vhost", &row.vhost), ("NBD", &row.nbd), ("attach", &row.attached)]
             {
-                let Measurement { figures, wakeups, wakeups_client } = measured;
+                let Measurement { figures, wakeups, wakeups_client, cpu_thread_us } = measured;
+                let thread = cpu_thread_us.map_or_else(|| "-".to_owned(), |us| format!("{us:.1}"));
                 println!(
-                    "{:<26}{path:<8}{:>10.0}{:>10.1}{:>10.1}{:>11.1}{:>10.1}{wakeups:>13.2}{wakeups_client:>10.2}",
+                    "{:<26}{path:<8}{:>10.0}{:>10.1}{:>10.1}{:>10.1}{:>10.1}{:>11.1}{:>10.1}{thread:>10}\
+                     {wakeups:>13.2}{wakeups_client:>10.2}",
                     row.load,
                     figures.iops,
                     figures.bytes_per_second / f64::from(1 << 20),
                     figures.mean_us,
+                    figures.p99_us,
+                    figures.p999_us,
                     figures.cpu_us.unwrap_or(0.0),
                     figures.cpu_client_us.unwrap_or(0.0),
                 );

@@ -39,6 +39,7 @@ mod sockets;
 mod suite;
 mod targets;
 mod temporary;
+mod tools;
 mod topology;
 mod wakeups;
 
@@ -64,7 +65,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str = "core, paths, pauses, recovery, congestion, files, snapshots, encoding, management, overhead, \
-    targets, bridge, security, projects, journal, aged, scale, fleet, s3 or backup";
+    targets, bridge, security, projects, journal, aged, scale, fleet, s3, tools or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -118,15 +119,15 @@ pub struct BenchArgs {
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
     /// `pauses`, `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`,
-    /// `security`, `projects`, `fleet`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and
-    /// `tc` on the PATH, `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic` for files.
-    /// `journal`, `aged` and `scale` need no cluster, and work in `--raw-dir`.
+    /// `security`, `projects`, `fleet`, `s3`, `tools` or `backup` (always in a temporary one). `congestion` needs
+    /// `unshare` and `tc` on the PATH, `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic`
+    /// for files. `journal`, `aged` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`,
     /// `backup` or `targets`: of the files. With `--suite scale`: of the hosts, replicas and writers. With
     /// `--suite s3`: of the keys. With `--suite aged`: of the disks and the requests. With `--suite fleet`: of the
-    /// clones.
+    /// clones. With `--suite tools`: of the data.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
@@ -142,7 +143,7 @@ pub struct BenchArgs {
     /// With `--suite pauses`: another `cairn` that runs the servers and front ends, to compare releases.
     #[arg(long, value_name = "FILE", requires = "suite")]
     executable: Option<PathBuf>,
-    /// With `--suite files`: a directory on another file system to compare with.
+    /// With `--suite files` or `tools`: a directory on another file system to compare with.
     #[arg(long, value_name = "DIR", requires = "suite")]
     peer_dir: Option<PathBuf>,
     /// With `--suite files`: also measures a mount with these options, such as `async-metadata`.
@@ -284,6 +285,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
             "overhead" => overhead::run(cluster, args),
             "projects" => projects::run(cluster, args),
             "targets" => targets::run(cluster, args),
+            "tools" => tools::run(cluster, args),
             "journal" => journal::run(cluster, args),
             "aged" => aged::run(args),
             "backup" => backup::run(cluster, args),

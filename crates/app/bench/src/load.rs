@@ -107,6 +107,7 @@ struct Run {
     latency: hdrhistogram::Histogram<u64>,
     begun: Instant,
     done: u64,
+    seconds: Seconds,
     in_flight: u32,
     error: Option<BlockError>,
     over: Rc<Cell<bool>>,
@@ -125,8 +126,9 @@ pub async fn drive_until(
     span: u64,
     over: &Rc<Cell<bool>>,
 ) -> Result<Figures> {
-    let Samples { latency, operations, elapsed } = sample(volume, shape, span, over).await?;
-    Ok(Figures::new(&latency, operations, elapsed, shape.block_size))
+    let Samples { latency, operations, elapsed, seconds } = sample(volume, shape, span, over).await?;
+    let figures = Figures::new(&latency, operations, elapsed, shape.block_size);
+    Ok(Figures { slowest_second: seconds.slowest_share(), ..figures })
 }
 
 /// What one run recorded, in a form that can be added to that of others.
@@ -135,6 +137,28 @@ pub(super) struct Samples {
     pub latency: hdrhistogram::Histogram<u64>,
     pub operations: u64,
     pub elapsed: Duration,
+    pub seconds: Seconds,
+}
+
+/// The operations that ended in each second of a run.
+#[derive(Clone, Default)]
+pub(super) struct Seconds(Vec<u64>);
+
+impl Seconds {
+    pub fn count(&mut self, elapsed: Duration) {
+        let second = elapsed.as_secs() as usize;
+        if self.0.len() <= second {
+            self.0.resize(second + 1, 0);
+        }
+        self.0[second] += 1;
+    }
+
+    /// The rate in the slowest whole second, as a share of the median. It takes three of them.
+    pub fn slowest_share(&self) -> Option<f64> {
+        let mut whole = self.0.split_last().filter(|(_, whole)| whole.len() >= 3)?.1.to_vec();
+        whole.sort_unstable();
+        Some(whole[0] as f64 / whole[whole.len() / 2].max(1) as f64)
+    }
 }
 
 pub(super) async fn sample(
@@ -155,6 +179,7 @@ pub(super) async fn sample(
         latency: super::report::histogram()?,
         begun: Instant::now(),
         done: 0,
+        seconds: Seconds::default(),
         in_flight: 0,
         error: None,
         over: over.clone(),
@@ -169,7 +194,12 @@ pub(super) async fn sample(
     if let Some(error) = &run.error {
         return Err(error.clone()).context("an operation of the benchmark failed");
     }
-    Ok(Samples { latency: run.latency.clone(), operations: run.done, elapsed: run.begun.elapsed() })
+    Ok(Samples {
+        latency: run.latency.clone(),
+        operations: run.done,
+        elapsed: run.begun.elapsed(),
+        seconds: run.seconds.clone(),
+    })
 }
 
 fn start_one(run: &Rc<RefCell<Run>>) {
@@ -215,7 +245,10 @@ fn finish_one(run: &Rc<RefCell<Run>>, start: Instant, error: Option<BlockError>)
         let mut state = run.borrow_mut();
         state.in_flight -= 1;
         state.done += 1;
-        state.latency.saturating_record(start.elapsed().as_nanos() as u64);
+        let now = Instant::now();
+        let elapsed = now - state.begun;
+        state.seconds.count(elapsed);
+        state.latency.saturating_record((now - start).as_nanos() as u64);
         if error.is_some() {
             state.error = error;
         }

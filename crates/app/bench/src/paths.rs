@@ -6,7 +6,7 @@ use super::load::{self, Samples, Shape};
 use super::report::Figures;
 use super::temporary::Temporaries;
 use super::topology::Hosts;
-use super::wakeups::WakeUps;
+use super::wakeups::{BusiestThread, WakeUps};
 use super::{BenchArgs, SERVER_ROLES};
 use anyhow::{Context, Result, ensure};
 use cairn_client::LocalClient;
@@ -53,6 +53,8 @@ pub struct Measurement {
     pub wakeups: f64,
     /// Those of the client alone.
     pub wakeups_client: f64,
+    /// The CPU time of the volume's thread in the front end, in microseconds per operation of that volume.
+    pub cpu_thread_us: Option<f64>,
 }
 
 /// The CPU time and the wake-ups of some processes.
@@ -149,6 +151,7 @@ pub fn measure(
     let servers = Servers::start(cluster, path, names)?;
     let warm = Shape { duration: WARM_UP, ..shape.clone() };
     let meters = OnceLock::new();
+    let thread = OnceLock::new();
     // The client's CPU is that of this process and of the front end.
     let own: Vec<u32> = servers.children.iter().map(|(child, _)| child.id()).chain([std::process::id()]).collect();
     let roles = if hosts.is_some() { &["mds"][..] } else { &SERVER_ROLES[..] };
@@ -157,6 +160,7 @@ pub fn measure(
     let start_meters = || {
         hosts.map_or(Ok(()), |hosts| hosts.check_links(own[0]))?;
         meters.get_or_init(|| [Costs::start(storage.clone()), Costs::start(own.clone())]);
+        thread.get_or_init(|| BusiestThread::start(servers.children.iter().map(|(child, _)| child.id()).collect()));
         anyhow::Ok(())
     };
     let run_thread = |index: usize| -> Result<Samples> {
@@ -196,10 +200,12 @@ pub fn measure(
         figures: Figures {
             cpu_us: Some(each(storage_us + client_us)),
             cpu_client_us: Some(each(client_us)),
+            slowest_second: all.iter().filter_map(|samples| samples.seconds.slowest_share()).reduce(f64::min),
             ..figures
         },
         wakeups: each(storage_wakeups + client_wakeups),
         wakeups_client: each(client_wakeups),
+        cpu_thread_us: thread.get().and_then(BusiestThread::used_us).map(|us| each(us) * names.len() as f64),
     })
 }
 

@@ -24,6 +24,8 @@ pub struct Figures {
     pub cpu_us: Option<f64>,
     /// That of the client alone.
     pub cpu_client_us: Option<f64>,
+    /// The rate in the slowest second, as a share of the median.
+    pub slowest_second: Option<f64>,
 }
 
 impl Figures {
@@ -42,6 +44,7 @@ impl Figures {
             max_us: us(latency.max()),
             cpu_us: None,
             cpu_client_us: None,
+            slowest_second: None,
         }
     }
 }
@@ -61,6 +64,9 @@ impl std::fmt::Display for Figures {
         )?;
         if let (Some(cpu), Some(client)) = (self.cpu_us, self.cpu_client_us) {
             write!(f, "   cpu {cpu:.1} us/op (client {client:.1})")?;
+        }
+        if let Some(share) = self.slowest_second {
+            write!(f, "   slowest second {:.0} %", share * 100.0)?;
         }
         Ok(())
     }

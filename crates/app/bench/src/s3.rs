@@ -101,13 +101,17 @@ impl Client<'_> {
 }
 
 /// MinIO on four directories. It is stopped when this is dropped.
-struct Minio {
+pub(super) struct Minio {
     server: Server,
     _process: Process,
 }
 
 impl Minio {
-    fn start(dir: &Path, signer: Signer) -> Result<Self> {
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.server.host)
+    }
+
+    pub fn start(dir: &Path, signer: Signer) -> Result<Self> {
         let host = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let mut command = Command::new("minio");
         command.args(["server", "--quiet", "--address", &host, "--certs-dir"]).arg(dir.join("minio-certs"));

@@ -76,7 +76,8 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
     let dir = raw_dir(args).join(format!("cairn-bench-{}", std::process::id()));
     let mut command = std::process::Command::new(executable(args)?);
     let unless = |suites: &[&str], flag| args.suite.as_deref().is_none_or(|it| !suites.contains(&it)).then_some(flag);
-    let unused = [unless(&["targets", "overhead"], "--no-targets"), unless(&["s3", "backup", "overhead"], "--no-s3")];
+    let unused =
+        [unless(&["targets", "overhead"], "--no-targets"), unless(&["s3", "backup", "overhead", "tools"], "--no-s3")];
     let unused = unused.into_iter().flatten();
     command.arg("quickstart").args(unused).args(options).arg("--dir").arg(&dir).arg("--").arg(&exe);
     if cluster.json() {

@@ -1,4 +1,4 @@
-//! How often the threads of some processes have slept and were woken: their voluntary context switches.
+//! How often the threads of some processes have slept and were woken, and how long the busiest one has run.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,6 +19,34 @@ impl WakeUps {
         let since = |(thread, now): (OsString, u64)| now.saturating_sub(self.before.get(&thread).copied().unwrap_or(0));
         by_thread(&self.pids).into_iter().map(since).sum()
     }
+}
+
+/// Finds the busiest thread of some processes. In a front end that is the volume's, which bounds its rate.
+pub struct BusiestThread {
+    pids: Vec<u32>,
+    before: BTreeMap<OsString, u64>,
+}
+
+impl BusiestThread {
+    pub fn start(pids: Vec<u32>) -> Self {
+        Self { before: run_times(&pids), pids }
+    }
+
+    /// Its CPU time since the start, in microseconds.
+    pub fn used_us(&self) -> Option<f64> {
+        let since = |(thread, now): (OsString, u64)| now.saturating_sub(self.before.get(&thread).copied().unwrap_or(0));
+        run_times(&self.pids).into_iter().map(since).max().map(|ns| ns as f64 / 1e3)
+    }
+}
+
+/// In nanoseconds.
+fn run_times(pids: &[u32]) -> BTreeMap<OsString, u64> {
+    let of_thread = |thread: std::fs::DirEntry| {
+        let times = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        Some((thread.file_name(), times.split(' ').next()?.parse().ok()?))
+    };
+    let threads = pids.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
+    threads.flatten().flatten().filter_map(of_thread).collect()
 }
 
 /// This process has one entry for all its threads, because those that drive a load end with it.
