@@ -177,7 +177,7 @@ impl<P: Process> Driver<P> {
         };
         let blocks = (prefix.len().saturating_sub(head) / 8).min(PAYLOAD_BLOCKS_MAX);
         let payload = self.zeros.slice(0, blocks * BLOCK_SIZE);
-        let frame = Frame { kind, id, prefix: prefix.to_vec(), payload };
+        let frame = Frame { kind, id, prefix: prefix.into(), payload };
         self.step(Event::Net(NetEvent::Frame { link, frame }));
     }
 

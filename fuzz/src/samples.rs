@@ -597,13 +597,13 @@ pub fn data_requests() -> Named<DataRequest> {
         settled: Sequence(0),
         first_block: 4,
         block_count: 2,
-        checksums: Vec::new(),
+        checksums: Default::default(),
     };
     let write = DataRequest {
         op: DataOp::Write,
         flags: FLAG_DURABLE,
         sequence: Sequence(1),
-        checksums: vec![zeros; 2],
+        checksums: vec![zeros; 2].into(),
         ..read.clone()
     };
     let unmap = DataRequest { op: DataOp::Unmap, sequence: Sequence(2), block_count: 100, ..read.clone() };
@@ -623,13 +623,13 @@ pub fn data_replies() -> Named<DataReply> {
         flags: FLAG_LABELS,
         detail: 4,
         block_count: 1,
-        checksums: vec![zeros],
+        checksums: vec![zeros].into(),
         labels: vec![(Epoch(3), Sequence(4))],
         ..DataReply::of(DataStatus::Corrupt)
     };
     vec![
         ("reply_ok", DataReply { durable, epoch: Epoch(3), ..DataReply::of(DataStatus::Ok) }),
-        ("reply_data", DataReply { checksums: vec![zeros; 2], block_count: 2, ..DataReply::of(DataStatus::Ok) }),
+        ("reply_data", DataReply { checksums: vec![zeros; 2].into(), block_count: 2, ..DataReply::of(DataStatus::Ok) }),
         ("reply_holes", DataReply { flags: FLAG_ZERO, block_count: 2, ..DataReply::of(DataStatus::Ok) }),
         ("reply_corrupt", DataReply { detail: 4, ..DataReply::of(DataStatus::Corrupt) }),
         ("reply_labelled", labelled),
@@ -640,7 +640,6 @@ pub fn data_replies() -> Named<DataReply> {
 /// A write as it goes into a frame: prefix and payload.
 pub fn write_request() -> (Vec<u8>, Vec<u8>) {
     let (_, write) = data_requests().swap_remove(1);
-    let mut prefix = Vec::new();
-    write.encode(&mut prefix);
-    (prefix, vec![0; write.checksums.len() * BLOCK_SIZE])
+    let prefix = write.encode();
+    (prefix.into_vec(), vec![0; write.checksums.len() * BLOCK_SIZE])
 }

@@ -183,7 +183,7 @@ impl Network {
         let due = (now + delay + detour).max(conn.last_due[direction] + 1);
         conn.last_due[direction] = due;
         let Outgoing { kind, id, prefix, payload } = frame;
-        conn.queue[direction].push_back((due, Frame { kind, id, prefix, payload: join(payload) }));
+        conn.queue[direction].push_back((due, Frame { kind, id, prefix: prefix.into(), payload: join(payload) }));
         Some(due)
     }
 

@@ -690,7 +690,7 @@ impl World {
             }
             NetEffect::Send { link, kind, id, prefix, payload } => {
                 let Some((conn, acceptor_side)) = self.net.find(node, link) else { return };
-                let frame = Outgoing { kind, id, prefix, payload };
+                let frame = Outgoing { kind, id, prefix: prefix.into_vec(), payload: payload.into_vec() };
                 match self.costs {
                     Some(_) => self.put_on_wire(node, (conn, !acceptor_side), frame),
                     None => self.propagate(conn, !acceptor_side, frame),

@@ -96,8 +96,7 @@ fn seeds() -> Seeds {
     let cs =
         |link: u8, index: usize| frame(FrameKind::CsReply, link, &cairn_wire::encode(&samples::cs_replies()[index].1));
     let data = |link: u8, index: usize| {
-        let mut prefix = Vec::new();
-        samples::data_replies()[index].1.encode(&mut prefix);
+        let prefix = samples::data_replies()[index].1.encode().into_vec();
         frame(FrameKind::DataReply, link, &prefix)
     };
     let wait = |ms: u16| (WAIT, ms.to_le_bytes().to_vec());

@@ -69,8 +69,7 @@ fn run(bytes: &[u8]) {
 pub fn seeds() -> Seeds {
     let call = |index: usize| frame(FrameKind::CsCall, 1, &cairn_wire::encode(&samples::cs_calls()[index].1));
     let data = |index: usize| {
-        let mut prefix = Vec::new();
-        samples::data_requests()[index].1.encode(&mut prefix);
+        let prefix = samples::data_requests()[index].1.encode().into_vec();
         frame(FrameKind::Data, 1, &prefix)
     };
     let reply = |reply: &Result<MdsReply, MdsError>| frame(FrameKind::MdsReply, 0, &cairn_wire::encode(reply));
@@ -98,8 +97,7 @@ pub fn seeds() -> Seeds {
         let reply = cairn_wire::encode(&samples::cs_replies()[index].1);
         frame(FrameKind::CsReply, 1, &reply)
     };
-    let mut blocks = Vec::new();
-    samples::data_replies()[1].1.encode(&mut blocks);
+    let blocks = samples::data_replies()[1].1.encode().into_vec();
     let copied = vec![
         wait(600),
         orders(vec![rebuild]),

@@ -21,14 +21,12 @@ fn run(bytes: &[u8]) {
     let blocks = usize::from(u16::from_le_bytes([*low, *high]));
     let payload = if blocks == usize::from(u16::MAX) { 4097 } else { blocks * 4096 };
     if let Ok(request) = measured(prefix.len(), || DataRequest::decode(prefix, payload)) {
-        let mut again = Vec::new();
-        request.encode(&mut again);
-        assert_eq!(again, prefix, "a request means its bytes");
+        let again = request.encode();
+        assert_eq!(again[..], *prefix, "a request means its bytes");
     }
     if let Ok(reply) = measured(prefix.len(), || DataReply::decode(prefix, payload)) {
-        let mut again = Vec::new();
-        reply.encode(&mut again);
-        assert_eq!(again, prefix, "an answer means its bytes");
+        let again = reply.encode();
+        assert_eq!(again[..], *prefix, "an answer means its bytes");
     }
 }
 
@@ -37,16 +35,14 @@ fn seeds() -> Seeds {
     let mut seeds: Seeds = samples::data_requests()
         .into_iter()
         .map(|(name, request)| {
-            let mut prefix = Vec::new();
-            request.encode(&mut prefix);
-            seed(name, with(request.checksums.len() as u16, prefix))
+            let prefix = request.encode();
+            seed(name, with(request.checksums.len() as u16, prefix.into_vec()))
         })
         .collect();
     seeds.extend(samples::data_replies().into_iter().map(|(name, reply)| {
-        let mut prefix = Vec::new();
-        reply.encode(&mut prefix);
+        let prefix = reply.encode();
         let blocks = if reply.status == DataStatus::Corrupt { 0 } else { reply.checksums.len() };
-        seed(name, with(blocks as u16, prefix))
+        seed(name, with(blocks as u16, prefix.into_vec()))
     }));
     seeds
 }

@@ -141,7 +141,7 @@ fn answer(command: &Command, mode: u8, zeros: &Buf) -> Outcome {
         Action::Answer(outcome) | Action::AnswerIfAllowed(_, outcome) => return outcome,
         Action::ReserveIn(request) => return request.answer(&ReservationState::default()),
         Action::LbaStatus(request) => {
-            let BlockOp::Extents { offset, len } = request.operation() else { unreachable!() };
+            let BlockOp::Extents { offset, len } = request.operation(&Default::default()) else { unreachable!() };
             return request.answer(&[Extent { offset, len, data: true }]);
         }
         Action::Block(BlockOp::Read { offset, len }) => {

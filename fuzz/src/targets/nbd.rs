@@ -109,7 +109,7 @@ fn answer(command: &Command, mode: u8, zeros: &Buf) -> Result<BlockReply, BlockE
             if !len.is_multiple_of(zeros.len()) {
                 pieces.push(zeros.slice(0, len % zeros.len()));
             }
-            Ok(BlockReply::Data(pieces))
+            Ok(BlockReply::Data(pieces.into()))
         }
         Command::BlockStatus { offset, len, .. } => {
             let half = len / 2;

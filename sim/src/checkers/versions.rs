@@ -145,7 +145,7 @@ mod tests {
             settled: Sequence(0),
             first_block: 0,
             block_count: 1,
-            checksums: Vec::new(),
+            checksums: Default::default(),
         }
     }
 

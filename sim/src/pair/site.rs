@@ -137,7 +137,7 @@ impl Site {
     fn apply(&mut self, op: &BlockOp) -> BlockResult {
         match op {
             BlockOp::Read { offset, len } => {
-                return Ok(BlockReply::Data(vec![data_of(&self.cache[blocks(*offset, u64::from(*len))])]));
+                return Ok(BlockReply::Data([data_of(&self.cache[blocks(*offset, u64::from(*len))])].into()));
             }
             BlockOp::Extents { offset, len } => {
                 let data = self.cache[blocks(*offset, *len)].iter().any(|version| *version != 0);

@@ -451,7 +451,12 @@ impl OpenStore {
     /// All blocks of a chunk; none when it is not here.
     fn read_chunk(&mut self, chunk: ChunkId) -> Result<Option<ReadData>, String> {
         let Some(count) = self.store.chunk(chunk).map(|info| info.block_count) else { return Ok(None) };
-        let mut all = ReadData { data: Vec::new(), checksums: Vec::new(), mapped: Vec::new(), labels: Vec::new() };
+        let mut all = ReadData {
+            data: Default::default(),
+            checksums: Default::default(),
+            mapped: Default::default(),
+            labels: Vec::new(),
+        };
         for first_block in (0..count).step_by(cairn_store::REQUEST_BLOCKS_MAX as usize) {
             let block_count = cairn_store::REQUEST_BLOCKS_MAX.min(count - first_block);
             let mut out = StoreOutput::default();

@@ -110,7 +110,7 @@ impl Mount {
             BlockOp::Read { offset, len } => {
                 let pieces = completion(|done| self.core.read(handle, offset, len, done)).await?;
                 let is_past_the_end = pieces.iter().all(|piece| piece.is_empty());
-                BlockReply::Data(if is_past_the_end { vec![Buf::zeroed(len as usize)] } else { pieces })
+                BlockReply::Data(if is_past_the_end { vec![Buf::zeroed(len as usize)].into() } else { pieces.into() })
             }
             BlockOp::Write { offset, data, .. } => {
                 let write = WriteArgs {

@@ -47,7 +47,13 @@ impl Streams {
     /// An empty frame says that the sender has closed its end.
     fn send(&self, link: LinkId, bytes: &[u8]) {
         let payload = if bytes.is_empty() { Vec::new() } else { vec![Buf::copy_from(bytes)] };
-        let send = NetEffect::Send { link, kind: FrameKind::Forward, id: 0, prefix: Vec::new(), payload };
+        let send = NetEffect::Send {
+            link,
+            kind: FrameKind::Forward,
+            id: 0,
+            prefix: Default::default(),
+            payload: payload.into(),
+        };
         self.effects.borrow_mut().push(send);
     }
 

@@ -5,6 +5,7 @@
 
 mod access;
 mod alerts;
+mod allocations;
 mod api;
 mod attach;
 mod bad_network;

@@ -61,7 +61,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/services/telemetry", &["compat::metrics", "metrics"]),
     ("crates/volume/access", &["access"]),
     ("crates/volume/admin", &["api", "directory_snapshots::commands", "snapshots::commands", "snapshots::trash"]),
-    ("crates/volume/client", &["compat::client_example", "crash", "simulator", "tools"]),
+    ("crates/volume/client", &["allocations", "compat::client_example", "crash", "simulator", "tools"]),
     ("crates/volume/export", &["snapshots::commands", "snapshots::encryption"]),
     ("crates/volume/gateway", &["forward_ports", "multipath"]),
     ("crates/volume/layers", &["simulator", "snapshots::commands", "snapshots::encoding", "snapshots::faults"]),

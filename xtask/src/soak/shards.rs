@@ -89,7 +89,7 @@ pub const ALL: &[Shard] = &[
     modules("files", &["file_calls", "file_layers", "fsx", "nfs", "postgres", "shared_files", "tools"]),
     modules("s3", &["s3"]),
     modules("faults", &["chaos", "crash", "disaster", "full", "full_mds", "memory", "scrub", "stopped"]),
-    modules("benchmarks", &["bench"]),
+    modules("benchmarks", &["allocations", "bench"]),
     matching("seeds-known", "test(/^simulator::(regression_seeds|planted_bugs)/)"),
     matching("seeds-sites", "test(/^simulator::(seeds_of_whole_processes|a_whole_secondary_site)/)"),
     matching("seeds-overload", "test(/^simulator::(seeds_with_busy_links|dead_holders|clusters_that_are_full)/)"),

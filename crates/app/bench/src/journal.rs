@@ -57,7 +57,7 @@ impl Burst {
             epoch: Epoch(1),
             sequence: Sequence(self.submitted),
             first_block: (self.submitted * 1237 % u64::from(CHUNK_BLOCKS)) as u32,
-            checksums: vec![cairn_stdx::checksum::crc64(&data)],
+            checksums: vec![cairn_stdx::checksum::crc64(&data)].into(),
             data,
             durable: true,
             copied: false,

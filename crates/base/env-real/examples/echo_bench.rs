@@ -51,8 +51,8 @@ impl Process for Server {
                     link,
                     kind: FrameKind::DataReply,
                     id,
-                    prefix: vec![0; 16],
-                    payload: vec![],
+                    prefix: vec![0; 16].into(),
+                    payload: vec![].into(),
                 });
             }
             Event::Turn => {

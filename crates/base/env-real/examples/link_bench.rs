@@ -23,7 +23,13 @@ impl Process for Server {
         if let Event::Net(NetEvent::Frame { link, frame }) = event {
             let kind = FrameKind::DataReply;
             let payload = vec![self.0.slice(0, frame.id as usize)];
-            out.net.push(NetEffect::Send { link, kind, id: frame.id, prefix: vec![0; 40], payload });
+            out.net.push(NetEffect::Send {
+                link,
+                kind,
+                id: frame.id,
+                prefix: vec![0; 40].into(),
+                payload: payload.into(),
+            });
         }
     }
 }

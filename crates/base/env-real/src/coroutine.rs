@@ -419,7 +419,7 @@ mod tests {
         let mut patient = CoroutineProcess::new(Closes, works);
         let mut effects = Effects::default();
         for (id, link) in [(1, 7), (2, 7), (3, 8), (4, 7)] {
-            let frame = Frame { kind: FrameKind::MdsCall, id, prefix: Vec::new(), payload: Buf::default() };
+            let frame = Frame { kind: FrameKind::MdsCall, id, prefix: Default::default(), payload: Buf::default() };
             patient.step(NOW, Event::Net(NetEvent::Frame { link: LinkId(link), frame }), &mut effects);
         }
         while patient.waits {

@@ -8,7 +8,7 @@
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
-use cairn_wire::frame::{FRAME_HEADER_SIZE, Frame, FrameError, FrameHeader, FrameKind};
+use cairn_wire::frame::{FRAME_HEADER_SIZE, Frame, FrameError, FrameHeader, FrameKind, Prefix};
 
 /// Frames up to this size wait for their end as plain bytes; the scratch buffer must be larger.
 pub const SMALL_FRAME_MAX: usize = 32 << 10;
@@ -115,7 +115,7 @@ impl Cutter {
         let (prefix, payload) = frame[FRAME_HEADER_SIZE..].split_at(prefix_len);
         check_prefix(&header, prefix)?;
         let payload = if payload.is_empty() { Buf::default() } else { Buf::copy_from(payload) };
-        Ok(Some(Frame { kind, id: header.id.get(), prefix: prefix.to_vec(), payload }))
+        Ok(Some(Frame { kind, id: header.id.get(), prefix: Prefix::from_slice(prefix), payload }))
     }
 
     fn continue_large(&mut self, bytes: &mut &[u8]) -> Result<Option<Frame>, FrameError> {
@@ -158,7 +158,7 @@ impl Cutter {
         let large = *self.large.take_if(|large| large.filled == payload_len(large))?;
         self.large_before = true;
         let payload = large.payload.map_or_else(Buf::default, BufMut::freeze);
-        Some(Frame { kind: large.kind, id: large.header.id.get(), prefix: large.prefix, payload })
+        Some(Frame { kind: large.kind, id: large.header.id.get(), prefix: large.prefix.into(), payload })
     }
 }
 

@@ -25,7 +25,7 @@ use crate::sys;
 use crate::tls::Session;
 use crate::trust::Admission;
 use crate::trust::Trust;
-use cairn_env::{Buf, Output};
+use cairn_env::{Bufs, Output};
 use cairn_macros::boxed;
 use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
 use cairn_wire::flow::Transfer;
@@ -166,14 +166,7 @@ async fn wait_to_write(socket: &WriteHalf, stopped: &Flush) {
 
 impl Links {
     /// Queues a frame; false when the link is not up.
-    pub(crate) fn send(
-        &mut self,
-        link: LinkId,
-        kind: FrameKind,
-        id: u64,
-        prefix: &[u8],
-        mut payload: Vec<Buf>,
-    ) -> bool {
+    pub(crate) fn send(&mut self, link: LinkId, kind: FrameKind, id: u64, prefix: &[u8], mut payload: Bufs) -> bool {
         let Some(entry) = self.table.get_mut(&link).filter(|entry| entry.socket.is_some()) else { return false };
         entry.socket.iter().for_each(|socket| socket.claim(&mut payload));
         let payload_len = payload.iter().map(|buf| buf.len()).sum();
@@ -312,7 +305,7 @@ impl Shaker {
             let mut bytes = &buffer[..held];
             if let Some(frame) = self.cutter.next(&mut bytes).map_err(|error| error.to_string())? {
                 self.cutter.keep(bytes);
-                return Ok(frame.prefix);
+                return Ok(frame.prefix.into_vec());
             }
             let held = self.cutter.restore(&mut buffer);
             let count = self.read.read(&mut buffer[held..]).await.map_err(|error| format!("receive: {error}"))?;
@@ -657,7 +650,7 @@ impl<P: Process + 'static> Inner<P> {
         kind: FrameKind,
         id: u64,
         prefix: &[u8],
-        payload: Vec<Buf>,
+        payload: Bufs,
     ) {
         let payload_size: usize = payload.iter().map(|buf| buf.len()).sum();
         if prefix.len() > FRAME_PREFIX_MAX || payload_size > FRAME_PAYLOAD_MAX {
@@ -784,7 +777,7 @@ mod tests {
             let (_, socket) = Socket::Unix(tokio::net::UnixStream::from_std(near).unwrap()).prepare().unwrap();
             let mut output = Output::default();
             let mut sent = [0; 2 * SLICES_MAX];
-            (0..sent.len() as u8).for_each(|byte| output.put_buf(Buf::copy_from(&[byte]), 0));
+            (0..sent.len() as u8).for_each(|byte| output.put_buf(cairn_env::Buf::copy_from(&[byte]), 0));
             assert_eq!((flush(&socket, &mut output, |_| true), output.len()), (Flush::Paused, SLICES_MAX));
             assert_eq!(flush(&socket, &mut output, |_| true), Flush::Done);
             far.read_exact(&mut sent).unwrap();

@@ -3,7 +3,8 @@
 //! Offsets and lengths are bytes, aligned to nothing: the volume reads, merges and writes whole blocks by itself.
 //! Operations complete in any order; overlapping operations in flight are ordered as submitted.
 
-use crate::Buf;
+use crate::{Buf, Bufs};
+use std::cell::Cell;
 
 /// One operation on a block device.
 #[derive(Clone, Debug)]
@@ -81,13 +82,42 @@ pub struct Extent {
     pub data: bool,
 }
 
+/// How far to look on behalf of a caller that uses only the first run of an answer, and then asks again.
+///
+/// A device lists all runs of a range, so the range follows the length of the runs that were found last.
+#[derive(Debug)]
+pub struct Lookahead(Cell<u64>);
+
+impl Default for Lookahead {
+    fn default() -> Self {
+        Self(Cell::new(16 * Self::STEP))
+    }
+}
+
+impl Lookahead {
+    const STEP: u64 = 1 << 20;
+
+    /// The length to ask for, of the `len` bytes that the caller wants to know about.
+    pub fn limit(&self, len: u64) -> u64 {
+        len.min(self.0.get())
+    }
+
+    /// Learns from an answer.
+    pub fn note(&self, extents: &[Extent]) {
+        let mut runs = extents.chunk_by(|a, b| a.data == b.data).map(|run| run.iter().map(|it| it.len).sum::<u64>());
+        let first = runs.next().unwrap_or(0);
+        let next = runs.next().map_or(first.saturating_mul(16), |second| (first + second).saturating_mul(2));
+        self.0.set((next / Self::STEP * Self::STEP).saturating_add(Self::STEP));
+    }
+}
+
 /// Answer to a [`BlockOp`].
 #[derive(Clone, Debug)]
 pub enum BlockReply {
     /// Done; nothing to tell.
     Done,
     /// The bytes read, in order, in one or more pieces.
-    Data(Vec<Buf>),
+    Data(Bufs),
     /// Runs that cover the range asked for, or the beginning of it, without gap or overlap.
     Extents(Vec<Extent>),
 }
@@ -157,4 +187,38 @@ pub trait BlockDevice {
 
     /// Starts `op`; `done` is called when it has ended, perhaps before this returns.
     fn submit(&self, op: BlockOp, done: BlockDone);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Walks over runs of this length, one for each answer. Returns the questions asked and the runs listed.
+    fn walk(size: u64, run: u64) -> (u64, u64) {
+        let lookahead = Lookahead::default();
+        let mut offset = 0;
+        let mut questions = 0;
+        let mut listed = 0;
+        while offset < size {
+            let end = offset + lookahead.limit(size - offset);
+            let extent = |nth: u64| {
+                let start = offset.max(nth * run);
+                Extent { offset: start, len: end.min((nth + 1) * run) - start, data: nth.is_multiple_of(2) }
+            };
+            let extents = Vec::from_iter((offset / run..end.div_ceil(run)).map(extent));
+            lookahead.note(&extents);
+            offset += extents[0].len;
+            questions += 1;
+            listed += extents.len() as u64;
+        }
+        (questions, listed)
+    }
+
+    #[test]
+    fn a_walk_over_single_runs_costs_by_their_number_whatever_their_length() {
+        for (count, run) in [(1000, 64 << 10), (1000, 10 << 20), (1000, 1 << 30), (1, 1 << 50)] {
+            let (questions, listed) = walk(count * run, run);
+            assert!(questions <= count + 8 && listed <= 20 * questions, "{run}: {questions}, {listed}");
+        }
+    }
 }

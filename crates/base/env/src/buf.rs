@@ -1,9 +1,15 @@
 //! Aligned, shared byte buffers: what travels from the socket to the disk and back without a copy.
 
+use smallvec::SmallVec;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
+
+/// Data in pieces. A single one, which is usual, takes no allocation.
+pub type Bufs = SmallVec<[Buf; 1]>;
+/// A checksum for each block. Those of up to 16 KiB take no allocation.
+pub type Checksums = SmallVec<[u64; 4]>;
 
 /// One aligned page. The only reason for this type is its alignment: `O_DIRECT` wants it.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -15,7 +21,7 @@ struct Pages(Vec<Page>);
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        pool::give(std::mem::take(&mut self.0));
+        pool::give(std::mem::take(&mut self.0), None);
     }
 }
 
@@ -47,18 +53,20 @@ impl BufMut {
 
     /// Shares the buffer; from here on nobody changes it.
     pub fn freeze(self) -> Buf {
-        Buf { start: 0, len: self.len, pages: (self.len > 0).then(|| Arc::new(self.pages)) }
+        Buf { start: 0, len: self.len, pages: (self.len > 0).then(|| pool::share(self.pages)) }
     }
 }
 
 impl Deref for BufMut {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.pages.0.as_slice().as_bytes()[..self.len]
     }
 }
 
 impl std::ops::DerefMut for BufMut {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         let len = self.len;
         &mut self.pages.0.as_mut_slice().as_mut_bytes()[..len]
@@ -73,8 +81,9 @@ pub fn allow_reuse_of(bytes: usize) {
 
 /// Buffers that wait for their next use. Bounded per thread; a buffer freed by another thread joins the pool there.
 mod pool {
-    use super::Page;
+    use super::{Page, Pages};
     use std::cell::RefCell;
+    use std::sync::Arc;
     use zerocopy::FromZeros;
 
     /// Larger buffers than this (1 MiB) are not kept.
@@ -91,6 +100,8 @@ mod pool {
         /// Pages that it keeps beyond [`KEPT_PAGES_MAX`]. They grow with each allocation, up to `extra_max`.
         extra: usize,
         pub extra_max: usize,
+        /// Reference counts without pages, no more than pages may be kept.
+        shells: Vec<Arc<Pages>>,
     }
 
     thread_local! {
@@ -119,7 +130,16 @@ mod pool {
         POOL.try_with(take).ok().flatten().unwrap_or_else(|| fresh(size))
     }
 
-    pub(super) fn give(pages: Vec<Page>) {
+    pub(super) fn share(pages: Pages) -> Arc<Pages> {
+        let Some(mut shell) = POOL.try_with(|pool| pool.borrow_mut().shells.pop()).ok().flatten() else {
+            return Arc::new(pages);
+        };
+        *Arc::get_mut(&mut shell).expect("only the pool has a shell") = pages;
+        shell
+    }
+
+    /// `shell` is the emptied reference count that held the pages.
+    pub(super) fn give(pages: Vec<Page>, shell: Option<Arc<Pages>>) {
         let size = pages.len();
         if !size.is_power_of_two() || size > CLASS_PAGES_MAX {
             return;
@@ -129,6 +149,9 @@ mod pool {
             let pool = &mut *pool.borrow_mut();
             let class = size.ilog2() as usize;
             let kept_max = KEPT_PAGES_MAX + pool.extra;
+            if pool.shells.len() < kept_max {
+                pool.shells.extend(shell);
+            }
             if pool.kept + size > kept_max {
                 // What was in use lately is kept, the other sizes go.
                 pool.classes.iter_mut().enumerate().filter(|(other, _)| *other != class).for_each(|(_, c)| c.clear());
@@ -163,6 +186,7 @@ impl Buf {
     }
 
     /// The bytes `start..start + len` of this buffer, sharing its memory.
+    #[inline]
     pub fn slice(&self, start: usize, len: usize) -> Self {
         assert!(start <= self.len && len <= self.len - start, "slice {start}+{len} of a buffer of {}", self.len);
         Self { pages: self.pages.clone(), start: self.start + start, len }
@@ -173,13 +197,10 @@ impl Buf {
     ///
     /// # Errors
     /// The buffer itself, when it is shared or a part of another.
-    pub fn try_into_mut(self) -> Result<BufMut, Buf> {
-        match self {
-            Self { pages: Some(pages), start: 0, len } => match Arc::try_unwrap(pages) {
-                Ok(pages) => Ok(BufMut { pages, len }),
-                Err(shared) => Err(Buf { pages: Some(shared), start: 0, len }),
-            },
-            other => Err(other),
+    pub fn try_into_mut(mut self) -> Result<BufMut, Buf> {
+        match self.pages.as_mut().filter(|_| self.start == 0).and_then(Arc::get_mut) {
+            Some(pages) => Ok(BufMut { pages: Pages(std::mem::take(&mut pages.0)), len: self.len }),
+            None => Err(self),
         }
     }
 
@@ -189,8 +210,19 @@ impl Buf {
     }
 }
 
+impl Drop for Buf {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(mut shell) = self.pages.take_if(|pages| Arc::strong_count(pages) == 1) {
+            let pages = Arc::get_mut(&mut shell).map(|pages| std::mem::take(&mut pages.0));
+            pool::give(pages.unwrap_or_default(), Some(shell));
+        }
+    }
+}
+
 impl Deref for Buf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         match &self.pages {
             Some(pages) => &pages.0.as_slice().as_bytes()[self.start..self.start + self.len],

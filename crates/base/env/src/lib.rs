@@ -11,6 +11,6 @@ pub mod buf;
 pub mod disk;
 mod output;
 
-pub use buf::{Buf, BufMut};
+pub use buf::{Buf, BufMut, Bufs, Checksums};
 pub use disk::{DISK_ALIGNMENT, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 pub use output::Output;

@@ -6,6 +6,9 @@ use std::io::IoSlice;
 
 /// A gathered buffer is closed at this size, so that what was sent gives its memory back.
 const GATHER_MAX: usize = 64 << 10;
+/// The size and the number of the small buffers that are kept for the headers between shared payloads.
+const HEADER_SIZE_MAX: usize = 1 << 10;
+const HEADERS_MAX: usize = 64;
 
 enum Segment {
     Gathered(Vec<u8>),
@@ -28,6 +31,7 @@ pub struct Output {
     sent_of_first: usize,
     len: usize,
     spare: Vec<u8>,
+    spare_headers: Vec<Vec<u8>>,
 }
 
 impl Output {
@@ -56,7 +60,9 @@ impl Output {
     /// Appends what `write` appends to a buffer, which must be something.
     pub fn gather(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if !matches!(self.segments.back(), Some(Segment::Gathered(last)) if last.len() < GATHER_MAX) {
-            self.segments.push_back(Segment::Gathered(std::mem::take(&mut self.spare)));
+            let spare = Some(std::mem::take(&mut self.spare)).filter(|spare| spare.capacity() > 0);
+            let empty = spare.or_else(|| self.spare_headers.pop()).unwrap_or_default();
+            self.segments.push_back(Segment::Gathered(empty));
         }
         let Some(Segment::Gathered(last)) = self.segments.back_mut() else { unreachable!("pushed if there was none") };
         let before = last.len();
@@ -102,13 +108,18 @@ impl Output {
                 break;
             }
             self.sent_of_first -= size;
-            if let Some(Segment::Gathered(mut bytes)) = self.segments.pop_front()
-                && bytes.capacity() > self.spare.capacity()
-                && bytes.capacity() <= 2 * GATHER_MAX
-            {
-                bytes.clear();
-                self.spare = bytes;
+            if let Some(Segment::Gathered(bytes)) = self.segments.pop_front() {
+                self.keep(bytes);
             }
+        }
+    }
+
+    fn keep(&mut self, mut bytes: Vec<u8>) {
+        bytes.clear();
+        if bytes.capacity() <= HEADER_SIZE_MAX && self.spare_headers.len() < HEADERS_MAX {
+            self.spare_headers.push(bytes);
+        } else if (self.spare.capacity()..=2 * GATHER_MAX).contains(&bytes.capacity()) {
+            self.spare = bytes;
         }
     }
 

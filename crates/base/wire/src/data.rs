@@ -5,6 +5,8 @@
 //! flag [`FLAG_ZERO`] stands instead of checksums and payload. An answer [`DataStatus::Corrupt`] has no payload; to a
 //! read with [`FLAG_REPAIR`] it says of the bad block which checksum and label its content has.
 
+use crate::Prefix;
+use cairn_env::Checksums;
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Reserve, Sequence, VolumeId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -173,7 +175,7 @@ pub struct DataRequest {
     pub first_block: u32,
     pub block_count: u32,
     /// One per block, for writes only.
-    pub checksums: Vec<u64>,
+    pub checksums: Checksums,
 }
 
 /// An answer, decoded. The blocks read are the frame's payload.
@@ -190,7 +192,7 @@ pub struct DataReply {
     /// Highest epoch the server knows.
     pub epoch: Epoch,
     /// One per block read; empty with [`FLAG_ZERO`].
-    pub checksums: Vec<u64>,
+    pub checksums: Checksums,
     /// Number of blocks read.
     pub block_count: u32,
     /// With [`FLAG_LABELS`] one per block read.
@@ -202,14 +204,17 @@ pub struct DataReply {
 #[error("malformed data frame: {0}")]
 pub struct DataError(pub &'static str);
 
-fn checksums_of(bytes: &[u8], count: usize) -> Result<Vec<u64>, DataError> {
+fn checksums_of(bytes: &[u8], count: usize) -> Result<Checksums, DataError> {
     if bytes.len() != count * 8 {
         return Err(DataError("the number of checksums does not match the number of blocks"));
     }
-    Ok(bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().expect("eight bytes"))).collect())
+    let mut checksums = Checksums::with_capacity(count);
+    bytes.as_chunks().0.iter().for_each(|word| checksums.push(u64::from_le_bytes(*word)));
+    Ok(checksums)
 }
 
-fn append_checksums(out: &mut Vec<u8>, checksums: &[u64]) {
+fn append_checksums(out: &mut Prefix, checksums: &[u64]) {
+    out.reserve(size_of_val(checksums));
     checksums.iter().for_each(|checksum| out.extend_from_slice(&checksum.to_le_bytes()));
 }
 
@@ -219,8 +224,8 @@ impl DataRequest {
         Reserve::ALL.get(usize::from(self.flags >> RESERVE_SHIFT)).copied().unwrap_or_default()
     }
 
-    /// Appends the prefix of this request to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    /// The prefix of its frame.
+    pub fn encode(&self) -> Prefix {
         let header = DataHeader {
             op: self.op as u8,
             flags: self.flags,
@@ -235,8 +240,9 @@ impl DataRequest {
             first_block: U32::new(self.first_block),
             reserved_2: U32::ZERO,
         };
-        out.extend_from_slice(header.as_bytes());
-        append_checksums(out, &self.checksums);
+        let mut prefix = Prefix::from_slice(header.as_bytes());
+        append_checksums(&mut prefix, &self.checksums);
+        prefix
     }
 
     /// Decodes a prefix and checks it against the length of the payload that came with it.
@@ -291,14 +297,14 @@ impl DataReply {
             durable: Sequence(0),
             detail: 0,
             epoch: Epoch(0),
-            checksums: Vec::new(),
+            checksums: Checksums::new(),
             block_count: 0,
             labels: Vec::new(),
         }
     }
 
-    /// Appends the prefix of this answer to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    /// The prefix of its frame.
+    pub fn encode(&self) -> Prefix {
         let header = DataReplyHeader {
             status: self.status as u8,
             flags: self.flags,
@@ -308,11 +314,12 @@ impl DataReply {
             detail: U64::new(self.detail),
             epoch: U64::new(self.epoch.0),
         };
-        out.extend_from_slice(header.as_bytes());
-        append_checksums(out, &self.checksums);
+        let mut prefix = Prefix::from_slice(header.as_bytes());
+        append_checksums(&mut prefix, &self.checksums);
         for (epoch, sequence) in &self.labels {
-            append_checksums(out, &[epoch.0, sequence.0]);
+            append_checksums(&mut prefix, &[epoch.0, sequence.0]);
         }
+        prefix
     }
 
     /// Decodes a prefix and checks it against the length of the payload that came with it.
@@ -360,7 +367,6 @@ mod tests {
     #[test]
     fn requests_and_answers_have_the_documented_bytes() {
         let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
-        let mut bytes = Vec::new();
         let request = DataRequest {
             op: DataOp::Write,
             flags: FLAG_DURABLE,
@@ -372,10 +378,10 @@ mod tests {
             settled: Sequence(16),
             first_block: 17,
             block_count: 2,
-            checksums: vec![18, 19],
+            checksums: vec![18, 19].into(),
         };
-        request.encode(&mut bytes);
-        assert_eq!(bytes, [&[2, 1, 0, 0, 2, 0, 0, 0][..], &words(&[11, 12, 13, 14, 15, 16, 17, 18, 19])].concat());
+        let bytes = request.encode();
+        assert_eq!(bytes[..], [&[2, 1, 0, 0, 2, 0, 0, 0][..], &words(&[11, 12, 13, 14, 15, 16, 17, 18, 19])].concat());
         let reply = DataReply {
             status: DataStatus::Corrupt,
             flags: FLAG_LABELS,
@@ -383,12 +389,11 @@ mod tests {
             durable: Sequence(21),
             detail: 22,
             epoch: Epoch(23),
-            checksums: vec![24],
+            checksums: vec![24].into(),
             labels: vec![(Epoch(25), Sequence(26))],
         };
-        let mut bytes = Vec::new();
-        reply.encode(&mut bytes);
-        assert_eq!(bytes, [&[5, 8, 0, 0, 1, 0, 0, 0][..], &words(&[21, 22, 23, 24, 25, 26])].concat());
+        let bytes = reply.encode();
+        assert_eq!(bytes[..], [&[5, 8, 0, 0, 1, 0, 0, 0][..], &words(&[21, 22, 23, 24, 25, 26])].concat());
     }
 
     #[test]
@@ -404,19 +409,16 @@ mod tests {
             settled: Sequence(4),
             first_block: 7,
             block_count: 2,
-            checksums: vec![10, 11],
+            checksums: vec![10, 11].into(),
         };
-        let mut bytes = Vec::new();
-        request.encode(&mut bytes);
+        let bytes = request.encode();
         assert_eq!(DataRequest::decode(&bytes, 2 * BLOCK_SIZE), Ok(request));
         assert!(DataRequest::decode(&bytes, BLOCK_SIZE).is_err());
-        let reply = DataReply { checksums: vec![1], block_count: 1, ..DataReply::of(DataStatus::Ok) };
-        let mut bytes = Vec::new();
-        reply.encode(&mut bytes);
+        let reply = DataReply { checksums: vec![1].into(), block_count: 1, ..DataReply::of(DataStatus::Ok) };
+        let bytes = reply.encode();
         assert_eq!(DataReply::decode(&bytes, BLOCK_SIZE), Ok(reply.clone()));
         let reply = DataReply { flags: FLAG_LABELS, labels: vec![(Epoch(2), Sequence(9))], ..reply };
-        let mut bytes = Vec::new();
-        reply.encode(&mut bytes);
+        let bytes = reply.encode();
         assert!(DataReply::decode(&bytes[..bytes.len() - 8], BLOCK_SIZE).is_err());
         assert_eq!(DataReply::decode(&bytes, BLOCK_SIZE), Ok(reply));
     }

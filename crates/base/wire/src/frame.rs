@@ -24,6 +24,9 @@ pub const FRAME_PAYLOAD_MAX: usize = 4 << 20;
 /// Before a peer has proven itself nothing longer is read from it.
 pub const FRAME_UNAUTHENTICATED_MAX: usize = 1024;
 
+/// The prefix of a frame. That of a read or write of up to 16 KiB takes no allocation.
+pub type Prefix = smallvec::SmallVec<[u8; 96]>;
+
 /// Header of a frame: 32 bytes, little-endian, no padding.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -94,7 +97,7 @@ pub struct Frame {
     /// Number of the request on this link.
     pub id: u64,
     /// The part that the frame's checksum covers.
-    pub prefix: Vec<u8>,
+    pub prefix: Prefix,
     /// The data part, aligned in memory.
     pub payload: Buf,
 }
@@ -249,7 +252,7 @@ impl FrameReader {
             self.bytes.clear();
             self.start = 0;
         }
-        Ok(Some(Frame { kind, id: header.id.get(), prefix, payload }))
+        Ok(Some(Frame { kind, id: header.id.get(), prefix: prefix.into(), payload }))
     }
 }
 

@@ -26,7 +26,7 @@ pub mod prose_fallback;
 pub mod reach;
 
 pub use describe::describe;
-pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader};
+pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader, Prefix};
 pub use process::{DiskIndex, Effects, Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 
 use serde::{Serialize, de::DeserializeOwned};

@@ -35,7 +35,7 @@ impl HostKey {
     /// The event that follows [`NetEvent::Up`] at once when the peer has this limited key. It is a frame of the
     /// handshake's kind, which a shell never passes on from a peer.
     pub fn announce(self, link: LinkId) -> NetEvent {
-        let frame = Frame { kind: FrameKind::Auth, id: 0, prefix: self.0.to_vec(), payload: Default::default() };
+        let frame = Frame { kind: FrameKind::Auth, id: 0, prefix: self.0[..].into(), payload: Default::default() };
         NetEvent::Frame { link, frame }
     }
 

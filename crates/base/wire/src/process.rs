@@ -10,8 +10,8 @@
 
 use crate::auth::AuthError;
 use crate::flow::Transfer;
-use crate::frame::{Frame, FrameKind};
-use cairn_env::{Buf, DiskDone, DiskRequest};
+use crate::frame::{Frame, FrameKind, Prefix};
+use cairn_env::{Bufs, DiskDone, DiskRequest};
 use cairn_types::{Instant, Level, NodeId};
 use std::net::SocketAddr;
 
@@ -126,9 +126,9 @@ pub enum NetEffect {
         /// Number of the request.
         id: u64,
         /// The part that the frame's checksum covers.
-        prefix: Vec<u8>,
+        prefix: Prefix,
         /// The data part, in pieces.
-        payload: Vec<Buf>,
+        payload: Bufs,
     },
     /// Close a link; no event follows.
     Close { link: LinkId },
@@ -151,7 +151,7 @@ pub struct Effects {
 impl Effects {
     /// Sends a frame without payload.
     pub fn send(&mut self, link: LinkId, kind: FrameKind, id: u64, prefix: Vec<u8>) {
-        self.net.push(NetEffect::Send { link, kind, id, prefix, payload: Vec::new() });
+        self.net.push(NetEffect::Send { link, kind, id, prefix: prefix.into(), payload: Bufs::new() });
     }
 
     /// Asks to be woken at `at` or earlier.

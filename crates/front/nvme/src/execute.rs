@@ -137,7 +137,7 @@ pub(crate) async fn run(
 
 fn reply(namespace: &Namespace, result: Result<BlockReply, UnitError>) -> Reply {
     let error = match result {
-        Ok(BlockReply::Data(pieces)) => return Reply::data(pieces),
+        Ok(BlockReply::Data(pieces)) => return Reply::data(pieces.into_vec()),
         Ok(_) => return Reply::result(0),
         Err(error) => error,
     };

@@ -95,7 +95,7 @@ impl Envelope {
     }
 
     /// Takes the place of the envelope that an object had.
-    pub(crate) fn replace(&self, attributes: &mut Attributes) {
+    pub fn replace(&self, attributes: &mut Attributes) {
         attributes.headers.retain(|(name, _)| name != PROPERTY);
         self.attach(attributes);
     }

@@ -89,7 +89,13 @@ struct Core {
 }
 
 fn frame(link: LinkId, kind: FrameKind, id: u64, prefix: Vec<u8>, data: Buf) -> NetEffect {
-    NetEffect::Send { link, kind, id, prefix, payload: if data.is_empty() { Vec::new() } else { vec![data] } }
+    NetEffect::Send {
+        link,
+        kind,
+        id,
+        prefix: prefix.into(),
+        payload: if data.is_empty() { Default::default() } else { vec![data].into() },
+    }
 }
 
 fn call_of(frame: &Frame) -> Result<Call, Error> {

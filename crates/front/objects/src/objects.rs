@@ -9,10 +9,13 @@ use crate::shard_map::ShardMap;
 use crate::{Error, lock, node, random_u64};
 use bytes::Bytes;
 use cairn_env::Buf;
+use cairn_types::Level;
+use cairn_wire::mds::ask;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
+const RENEW_LEVEL: Level = Level(7);
 /// How often a request starts over because a bucket is deleted and written at the same time, or shards split.
 const ATTEMPTS_MAX: usize = 8;
 /// The sum of the pieces on their way to a shard. They outlive their clients while a shard stalls.
@@ -269,6 +272,23 @@ impl Objects {
     ) -> Result<Object, Error> {
         let object = Box::new(Object { body: body.blob.body, size: body.size, ..object });
         object_of(self.on_key(bucket, key, KeyRequest::Put { object, condition }, Some(body)).await?)
+    }
+
+    /// False during an upgrade, while a shard's gateway may not know [`Objects::renew`].
+    pub async fn can_renew(&self) -> Result<bool, Error> {
+        Ok(self.catalog().handle().ask(ask::Levels).await?.cluster >= RENEW_LEVEL)
+    }
+
+    /// As [`Objects::put`] with the body of the null version, which it replaces. That must be the latest.
+    pub async fn renew(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        attributes: Attributes,
+        condition: Condition,
+    ) -> Result<Object, Error> {
+        let request = KeyRequest::Renew { attributes: Box::new(attributes), condition };
+        object_of(self.on_key(bucket, key, request, None).await?)
     }
 
     /// Deletes a version, or adds a delete marker. Returns whichever it was, or nothing if there was nothing to delete.

@@ -132,6 +132,11 @@ pub enum KeyRequest {
         parts: Vec<Part>,
         condition: Condition,
     },
+    /// Replaces the null version, which must be the latest, by one with the same body. It needs level 7.
+    Renew {
+        attributes: Box<Attributes>,
+        condition: Condition,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

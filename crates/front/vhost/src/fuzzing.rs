@@ -32,7 +32,7 @@ pub fn serve(
         ring.walk(head, memory, &mut chain)?;
         let response = Response::new(Rc::clone(memory), &mut chain)?;
         let outcome = match response.command(&chain.readable, false) {
-            Ok(Command::Device(op)) => Outcome::Done(device(op)),
+            Ok(Command::Device(op)) => Outcome::Done(device(op).into()),
             Ok(Command::Serial) => response.serial("serial"),
             Ok(Command::Unsupported) => Outcome::Unsupported,
             Err(_) => Outcome::Failed,

@@ -253,7 +253,7 @@ impl Queue {
             shared.throttled.borrow_mut().drain(..).for_each(Waker::wake);
             let outcome = match result {
                 Ok(BlockReply::Data(pieces)) => Outcome::Done(pieces),
-                Ok(_) => Outcome::Done(Vec::new()),
+                Ok(_) => Outcome::Done(Default::default()),
                 Err(error) => shared.failed(&error),
             };
             queue.complete(head, &response, &outcome);

@@ -7,6 +7,7 @@ use crate::disk::{SECTOR_SIZE, TRANSFER_MAX, ZERO_SECTORS_MAX};
 use crate::error::{Error, Result, require};
 use crate::memory::Memory;
 use crate::ring::{Chain, Segment};
+use cairn_env::Bufs;
 use cairn_env::block::BlockOp;
 use cairn_env::{Buf, BufMut};
 use virtio_bindings::virtio_blk::{
@@ -30,7 +31,7 @@ pub(crate) enum Command {
 
 /// How a request ended.
 pub(crate) enum Outcome {
-    Done(Vec<Buf>),
+    Done(Bufs),
     Failed,
     Unsupported,
 }
@@ -132,7 +133,7 @@ impl Response {
     pub fn serial(&self, serial: &str) -> Outcome {
         let mut bytes = serial.as_bytes().to_vec();
         bytes.resize(total(&self.data).min(VIRTIO_BLK_ID_BYTES.into()) as usize, 0);
-        Outcome::Done(vec![Buf::copy_from(&bytes)])
+        Outcome::Done([Buf::copy_from(&bytes)].into())
     }
 
     /// Writes the data and the status to the guest, and returns how many bytes that were.

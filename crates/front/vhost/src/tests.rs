@@ -101,7 +101,7 @@ impl Held {
 
     fn answer(&self, index: usize) {
         let (_, done) = self.0.borrow_mut().remove(index);
-        done(Ok(BlockReply::Data(vec![Buf::copy_from(&[7; 512])])));
+        done(Ok(BlockReply::Data([Buf::copy_from(&[7; 512])].into())));
     }
 }
 
@@ -187,7 +187,7 @@ fn buffers_may_be_divided_anywhere() {
         matches!(&command, Command::Device(BlockOp::Write { offset: 1536, data, fua: true }) if **data == *payload),
         "{command:?}"
     );
-    let outcome = Outcome::Done(vec![Buf::copy_from(b"ab"), Buf::copy_from(b"cde")]);
+    let outcome = Outcome::Done(vec![Buf::copy_from(b"ab"), Buf::copy_from(b"cde")].into());
     assert_eq!(response.write(&outcome, &DirtyLog::default()).unwrap(), 6);
     assert_eq!([guest.get(0x8000, 3), guest.get(0x9000, 3)], [b"abc", b"de\0"]);
 }
@@ -219,7 +219,7 @@ fn a_read_that_runs_out_of_guest_memory_fails_and_marks_what_it_has_changed() {
     guest.describe(LAYOUT.descriptors, 1, STATUS, 1, WRITE);
     guest.ring(None).walk(0, &guest.0, &mut chain).unwrap();
     let response = Response::new(Rc::clone(&guest.0), &mut chain).unwrap();
-    assert_eq!(response.write(&Outcome::Done(vec![Buf::zeroed(512)]), &log).unwrap(), 1);
+    assert_eq!(response.write(&Outcome::Done(vec![Buf::zeroed(512)].into()), &log).unwrap(), 1);
     assert_eq!((guest.get(STATUS, 1), take_pages(&file)), (vec![1], vec![5, 15]));
 }
 
@@ -244,7 +244,7 @@ fn damaged_requests_end_in_an_error_and_never_in_a_panic() {
             ring.walk(head.unwrap_or(0), &guest.0, &mut chain)?;
             let response = Response::new(Rc::clone(&guest.0), &mut chain)?;
             response.command(&chain.readable, false)?;
-            response.write(&Outcome::Done(vec![Buf::zeroed(512)]), &DirtyLog::default())
+            response.write(&Outcome::Done(vec![Buf::zeroed(512)].into()), &DirtyLog::default())
         });
         *(if outcome.is_ok() { &mut served } else { &mut refused }) += 1;
     }

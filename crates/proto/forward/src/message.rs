@@ -255,7 +255,7 @@ impl ForwardAnswer {
     /// The message and its payload. The envelope of a gateway fills the checksum in.
     pub fn encode(outcome: Result<Output, UnitError>) -> (Self, Vec<Buf>) {
         let answer = match outcome {
-            Ok(Output::Block(BlockReply::Data(pieces))) => return (Self::Data(0), pieces),
+            Ok(Output::Block(BlockReply::Data(pieces))) => return (Self::Data(0), pieces.into_vec()),
             Ok(Output::Block(BlockReply::Done)) => Self::Done,
             Ok(Output::Block(BlockReply::Extents(extents))) => {
                 Self::Extents(extents.iter().take(EXTENTS_MAX).map(|it| (it.offset, it.len, it.data)).collect())
@@ -275,7 +275,7 @@ impl ForwardAnswer {
         let unfit = || BlockError::Other("the holder's answer does not fit the command".to_owned());
         Ok(Output::Block(match (self, asked) {
             (Self::Failed(error), _) => return Err(error.into()),
-            (Self::Data(_), Read { len, .. }) if payload.len() == len as usize => BlockReply::Data(vec![payload]),
+            (Self::Data(_), Read { len, .. }) if payload.len() == len as usize => BlockReply::Data([payload].into()),
             (Self::Extents(all), Extents { offset, len }) => {
                 let mut at = offset;
                 let end = offset.saturating_add(len);

@@ -7,7 +7,7 @@ use crate::wire::{
     STRUCTURED_REPLY_MAGIC, chunk,
 };
 use cairn_env::block::Extent;
-use cairn_env::{Buf, Output};
+use cairn_env::{Bufs, Output};
 
 /// A payload up to this size is copied beside its header: cheaper than one more entry in the vector of a send.
 const COPIED_MAX: usize = 16 << 10;
@@ -66,7 +66,7 @@ impl Style {
     }
 
     /// The bytes of a read, as one content chunk: that also serves a client that asked for no fragments.
-    pub(crate) fn data(self, output: &mut Output, ticket: &Ticket, pieces: Vec<Buf>) {
+    pub(crate) fn data(self, output: &mut Output, ticket: &Ticket, pieces: Bufs) {
         let size: usize = pieces.iter().map(|piece| piece.len()).sum();
         assert_eq!(size as u64, ticket.len, "the device gives as many bytes as were asked for");
         match self {

@@ -11,7 +11,7 @@ use crate::session::ProtocolError;
 use crate::wire::{
     EXTENDED_REQUEST_MAGIC, EXTENDED_REQUEST_SIZE, Errno, REQUEST_MAGIC, REQUEST_SIZE, command, command_flag,
 };
-use cairn_env::block::{BlockError, BlockReply, BlockResult};
+use cairn_env::block::{BlockError, BlockReply, BlockResult, Lookahead};
 use cairn_env::{BufMut, Output};
 use cairn_stdx::planted;
 
@@ -59,6 +59,7 @@ pub(crate) struct Transmission {
     state: State,
     in_flight: usize,
     in_flight_bytes: u64,
+    lookahead: Lookahead,
 }
 
 /// A request header of either form.
@@ -86,7 +87,7 @@ enum Verdict {
 
 impl Transmission {
     pub(crate) fn new(agreement: Agreement) -> Self {
-        Self { agreement, state: State::Header, in_flight: 0, in_flight_bytes: 0 }
+        Self { agreement, state: State::Header, in_flight: 0, in_flight_bytes: 0, lookahead: Lookahead::default() }
     }
 
     /// Requests handed out; a write whose payload is still arriving is not among them.
@@ -321,6 +322,9 @@ impl Transmission {
             command::BLOCK_STATUS if !self.agreement.allocation => {
                 return Err(Refusal(Errno::Invalid, "no metadata context was selected"));
             }
+            _ if flags & command_flag::REQ_ONE != 0 => {
+                Verdict::Run(Command::BlockStatus { offset, len: self.lookahead.limit(len).min(BLOCK_STATUS_LEN_MAX) })
+            }
             _ => Verdict::Run(Command::BlockStatus { offset, len: len.min(BLOCK_STATUS_LEN_MAX) }),
         })
     }
@@ -360,6 +364,7 @@ impl Transmission {
         match (ticket.kind, result) {
             (ReplyKind::Data, Ok(BlockReply::Data(pieces))) => style.data(output, &ticket, pieces),
             (ReplyKind::Extents { one }, Ok(BlockReply::Extents(extents))) => {
+                self.lookahead.note(&extents);
                 style.extents(output, &ticket, &extents, one);
             }
             (ReplyKind::Status { .. }, Ok(BlockReply::Done)) => style.done(output, &ticket),

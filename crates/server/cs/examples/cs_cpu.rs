@@ -74,7 +74,10 @@ impl Bench {
     }
 
     fn frame(&mut self, kind: FrameKind, id: u64, prefix: Vec<u8>, payload: Buf) {
-        self.step(Event::Net(NetEvent::Frame { link: LINK, frame: Frame { kind, id, prefix, payload } }));
+        self.step(Event::Net(NetEvent::Frame {
+            link: LINK,
+            frame: Frame { kind, id, prefix: prefix.into(), payload },
+        }));
     }
 
     fn call(&mut self, request: CsRequest) {
@@ -143,11 +146,10 @@ fn main() {
                     settled: Sequence(if is_write { (before + n).saturating_sub(4096) } else { 0 }),
                     first_block: rng.below(u64::from(BLOCKS)) as u32,
                     block_count: 1,
-                    checksums: if is_write { vec![checksum] } else { Vec::new() },
+                    checksums: if is_write { vec![checksum].into() } else { Default::default() },
                 };
-                let mut prefix = Vec::new();
-                request.encode(&mut prefix);
-                prefixes.insert(n, prefix);
+                let prefix = request.encode();
+                prefixes.insert(n, prefix.into_vec());
             }
             let answers = bench.answers;
             let start = cpu_ns();

@@ -6,7 +6,7 @@
 
 use crate::core::CHECKED_MAX;
 use crate::passes::{self, LinkPasses};
-use cairn_env::Buf;
+use cairn_env::Bufs;
 use cairn_stdx::FixedMap;
 use cairn_types::{BLOCK_SIZE, NodeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
@@ -325,10 +325,10 @@ impl Links {
 
     /// Sends an error without a volume's epoch and durable mark.
     pub(crate) fn refuse(&mut self, caller: Caller, status: DataStatus, detail: u64, out: &mut Effects) {
-        self.reply(caller, DataReply { detail, ..DataReply::of(status) }, Vec::new(), out);
+        self.reply(caller, DataReply { detail, ..DataReply::of(status) }, Bufs::new(), out);
     }
 
-    pub(crate) fn reply(&mut self, caller: Caller, mut reply: DataReply, payload: Vec<Buf>, out: &mut Effects) {
+    pub(crate) fn reply(&mut self, caller: Caller, mut reply: DataReply, payload: Bufs, out: &mut Effects) {
         if !self.answered(caller.link) {
             return;
         }
@@ -342,9 +342,7 @@ impl Links {
         if self.is_catching_up {
             reply.flags |= FLAG_CATCHING_UP;
         }
-        let behind = 8 * reply.checksums.len() + 16 * reply.labels.len();
-        let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_REPLY_HEADER_SIZE + behind);
-        reply.encode(&mut prefix);
+        let prefix = reply.encode();
         out.net.push(NetEffect::Send { link: caller.link, kind: FrameKind::DataReply, id: caller.id, prefix, payload });
     }
 

@@ -106,7 +106,7 @@ mod tests {
                 let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: u64::MAX, request };
                 let kind = FrameKind::MdsCall;
                 let prefix = cairn_wire::encode(&call);
-                let frame = Frame { kind, id: 1, prefix, payload: Default::default() };
+                let frame = Frame { kind, id: 1, prefix: prefix.into(), payload: Default::default() };
                 Event::Net(NetEvent::Frame { link: LinkId(9), frame })
             });
             let mut effects = Effects::default();

@@ -144,7 +144,7 @@ impl Bench {
             epoch: Epoch(1),
             sequence: Sequence(self.sequence),
             first_block: (block % u64::from(CHUNK_BLOCKS)) as u32,
-            checksums: checksums.to_vec(),
+            checksums: checksums.to_vec().into(),
             data: data.clone(),
             durable: false,
             copied: false,

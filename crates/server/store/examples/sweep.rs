@@ -152,7 +152,7 @@ impl Bench {
                 epoch: Epoch(1),
                 sequence: Sequence(self.submitted),
                 first_block: self.rng.below(CHUNK_LEAVES * u64::from(LEAF_BLOCKS)) as u32,
-                checksums: vec![ZERO_BLOCK_CHECKSUM],
+                checksums: vec![ZERO_BLOCK_CHECKSUM].into(),
                 data: self.zeros.clone(),
                 durable: false,
                 copied: false,

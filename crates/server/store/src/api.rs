@@ -4,7 +4,9 @@ use crate::index_page::IndexRequest;
 use crate::layout::SLOT_U64;
 use crate::layout::superblock::SuperblockError;
 use cairn_env::{Buf, DiskError, DiskRequest};
+use cairn_env::{Bufs, Checksums};
 use cairn_types::{ChunkId, ChunkVersion, ClusterId, Epoch, HostId, LayerId, Sequence, VolumeId};
+use smallvec::SmallVec;
 
 /// Most blocks of one [`StoreRequest::Write`] or [`StoreRequest::Read`]: 1 MiB.
 pub const REQUEST_BLOCKS_MAX: u32 = 256;
@@ -148,7 +150,7 @@ pub enum StoreRequest {
         sequence: Sequence,
         first_block: u32,
         /// CRC-64 of each block; the caller has verified them.
-        checksums: Vec<u64>,
+        checksums: Checksums,
         /// `checksums.len()` blocks, at most [`REQUEST_BLOCKS_MAX`].
         data: Buf,
         /// Durable before the answer.
@@ -356,11 +358,11 @@ pub enum StoreReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadData {
     /// The bytes in order, in one or more pieces of whole blocks.
-    pub data: Vec<Buf>,
+    pub data: Bufs,
     /// CRC-64 of each block; unmapped blocks have that of zeros.
-    pub checksums: Vec<u64>,
+    pub checksums: Checksums,
     /// For each block whether it holds data.
-    pub mapped: Vec<bool>,
+    pub mapped: SmallVec<[bool; 16]>,
     /// The unsettled write of each block, or zeros for a settled one. Empty if all are settled, or labels were not
     /// requested.
     pub labels: Vec<(Epoch, Sequence)>,

@@ -5,6 +5,9 @@ use crate::layout::{LEAF_BLOCKS, SLOT};
 use cairn_types::ChunkVersion;
 use std::sync::Arc;
 
+/// The entries of the blocks of one read.
+pub(crate) type CopiedEntries = smallvec::SmallVec<[Entry; 1]>;
+
 pub(crate) const LEAF_ENTRIES: usize = LEAF_BLOCKS as usize;
 const SLOT_BITS: u32 = 40;
 const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
@@ -141,7 +144,7 @@ impl Leaf {
     }
 
     /// Appends the entries `start..start + count` to `out`.
-    pub(crate) fn copy_to(&self, start: usize, count: usize, out: &mut Vec<Entry>) {
+    pub(crate) fn copy_to(&self, start: usize, count: usize, out: &mut CopiedEntries) {
         match self {
             Self::List(list) => {
                 let base = out.len();
@@ -263,9 +266,9 @@ mod tests {
                     let entry = Entry::mapped(1 + rng.below(1 << 39), ChunkVersion(rng.below(99)), rng.next_u64());
                     assert_eq!(edit.update(first + at, |_| entry), std::mem::replace(known, entry));
                 }
-                let mut copied = Vec::new();
+                let mut copied = CopiedEntries::new();
                 before.copy_to(first, count, &mut copied);
-                assert_eq!(copied, old[first..first + count], "a copy held by a checkpoint stays as it was");
+                assert_eq!(copied[..], old[first..first + count], "a copy held by a checkpoint stays as it was");
             }
             let mut bytes = vec![1; SLOT];
             leaf.encode(&mut bytes);

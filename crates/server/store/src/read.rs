@@ -6,13 +6,14 @@ use crate::api::{
 use crate::chunks::NOT_CACHED;
 use crate::engine::{Engine, Io, Waiter};
 use crate::layout::{LEAF_BLOCKS, SLOT, SLOT_U64, leaves_of, segments};
-use crate::leaf::Entry;
+use crate::leaf::{CopiedEntries, Entry};
 use crate::scrub::leaves::Sides;
 use crate::tail::Mark;
-use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp};
+use cairn_env::{Buf, Bufs, DiskError, DiskErrorKind, DiskOp};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion};
+use smallvec::SmallVec;
 
 /// Blocks that one page of a change list scans.
 const CHANGED_BLOCKS_MAX: u32 = 16 * LEAF_BLOCKS;
@@ -39,11 +40,11 @@ pub(crate) struct ReadOp {
     /// Leaves that are not held for this read: they did not exist when it began, or could not be read.
     unpinned: Vec<u32>,
     error: Option<StoreError>,
-    entries: Vec<Entry>,
+    entries: CopiedEntries,
     labels: Vec<Mark>,
     /// First block (from `first`) and blocks of each device read. Unmapped blocks may lie within.
-    runs: Vec<(u32, u32)>,
-    pieces: Vec<Option<Buf>>,
+    runs: SmallVec<[(u32, u32); 2]>,
+    pieces: SmallVec<[Option<Buf>; 1]>,
     outstanding: u32,
     ordinal: Option<u64>,
 }
@@ -89,10 +90,10 @@ impl Engine {
             waiting: 0,
             unpinned: Vec::new(),
             error: None,
-            entries: Vec::new(),
+            entries: CopiedEntries::new(),
             labels: Vec::new(),
-            runs: Vec::new(),
-            pieces: Vec::new(),
+            runs: SmallVec::new(),
+            pieces: SmallVec::new(),
             outstanding: 0,
             ordinal: None,
         };
@@ -169,7 +170,7 @@ impl Engine {
         if read.kind == ReadKind::Verify {
             self.verify_reads += read.runs.len() as u64;
         }
-        read.pieces = vec![None; read.runs.len()];
+        read.pieces.resize(read.runs.len(), None);
         let issued = out.disk.len();
         for piece in 0..read.outstanding {
             self.issue(Io::Read { read: id, piece }, read.op_of(piece), out);
@@ -200,7 +201,7 @@ impl Engine {
     fn copy_entries(&self, read: &mut ReadOp) {
         let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
         let end = read.first + read.count;
-        read.entries = Vec::with_capacity(read.count as usize);
+        read.entries = CopiedEntries::with_capacity(read.count as usize);
         for (number, places) in segments(read.first, end) {
             let reference = &owner.open().leaves[number as usize];
             if self.state.is_blank(reference) {
@@ -340,7 +341,7 @@ impl ReadOp {
     }
 
     fn take_data(&mut self, zeros: &Buf) -> ReadData {
-        let mut data = Vec::with_capacity(self.runs.len() * 2 + 1);
+        let mut data = Bufs::with_capacity(self.runs.len());
         let mut at = 0;
         for ((first, blocks), piece) in self.runs.iter().zip(&mut self.pieces) {
             if *first > at {
@@ -368,7 +369,7 @@ impl ReadOp {
         if at < self.count {
             data.push(zeros.slice(0, (self.count - at) as usize * SLOT));
         }
-        let mapped: Vec<bool> = self.entries.iter().map(|entry| entry.slot().is_some()).collect();
+        let mapped = self.entries.iter().map(|entry| entry.slot().is_some()).collect();
         let checksum = |entry: &Entry| if entry.slot().is_some() { entry.checksum } else { ZERO_BLOCK_CHECKSUM };
         let labels = std::mem::take(&mut self.labels);
         ReadData { data, checksums: self.entries.iter().map(checksum).collect(), mapped, labels }

@@ -7,7 +7,7 @@
 use crate::api::{BlockLocation, Placement, ReadData, StoreRequest};
 use crate::engine::Engine;
 use crate::layout::{LEAF_BLOCKS, SLOT};
-use cairn_env::{Buf, BufMut};
+use cairn_env::{Buf, BufMut, Checksums};
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, Epoch, Sequence};
 use std::ops::Range;
@@ -153,7 +153,7 @@ impl Relocation {
 
     fn write_of(&self, run: &[Block]) -> StoreRequest {
         let mut data = BufMut::recycled(run.len() * SLOT);
-        let mut checksums = Vec::with_capacity(run.len());
+        let mut checksums = Checksums::with_capacity(run.len());
         for (block, out) in run.iter().zip(data.chunks_exact_mut(SLOT)) {
             let (bytes, checksum) = block.content.as_ref().expect("blocks that were not read stay");
             out.copy_from_slice(bytes);

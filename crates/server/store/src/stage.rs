@@ -12,13 +12,14 @@ use crate::layout::group::Stamp;
 use crate::layout::superblock::LABEL_BYTES;
 use crate::layout::{CHUNK_BLOCKS_MAX, LEAF_BLOCKS, SLOT, TAG_BYTES_MAX, VERSION_MAX, leaves_of};
 use crate::write::LARGE_BLOCKS;
+use cairn_env::Checksums;
 use cairn_env::{Buf, DiskError};
 use cairn_types::{ChunkId, ChunkVersion, Epoch, Reserve, VolumeId};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 pub(crate) enum Change {
-    Write { stamp: Stamp, checksums: Vec<u64>, data: Buf },
+    Write { stamp: Stamp, checksums: Checksums, data: Buf },
     Unmap { stamp: Stamp },
     GiveUp { stamp: Stamp, checksum: u64 },
     Create(Box<ChunkInfo>),

@@ -35,7 +35,7 @@ impl StoredClaim {
 
     /// True if the next server would know all of `guests`. One that it does not know would count as new.
     pub fn lists(&self, guests: &BTreeSet<Guest>) -> bool {
-        let has_all = |claim: &Claim| claim.guests.is_superset(guests);
+        let has_all = |claim: &Claim| guests.iter().all(|guest| claim.guests.contains(guest));
         guests.is_empty() || (self.is_settled() && self.written.borrow().as_ref().is_some_and(has_all))
     }
 

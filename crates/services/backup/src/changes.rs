@@ -1,7 +1,7 @@
 //! What has changed in a volume or a large file, one page of the index at a time, and how it is sent.
 
 use crate::Result;
-use crate::format::{Blocks, Change, PAGE_SPAN, Part, SEGMENT_SIZE};
+use crate::format::{Blocks, Change, PAGE_SPAN, Page, Part, SEGMENT_SIZE, Share};
 use crate::tree::{Tree, Uploader};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
@@ -11,6 +11,11 @@ use cairn_wire::mds::layers::ChainOf;
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
+
+/// A segment shares an object only if it sends at most so many blocks.
+const SHARED_BLOCKS_MAX: usize = 32;
+/// Only the segments of one aligned span of this many share objects, so a reader needs few of these at a time.
+const SHARED_SPAN: u64 = 32;
 
 pub(crate) struct Changes<'a> {
     more: LocalBoxStream<'a, Result<Vec<Extent>>>,
@@ -55,20 +60,24 @@ impl<'a> Changes<'a> {
     ) -> Result<()> {
         let read = &read;
         let mut done = 0;
-        while let Some((number, segments)) = self.next_page().await? {
+        while let Some((number, mut changes)) = self.next_page().await? {
             let mut page = tree.page(uploader, number).await?;
-            let with_parts = |(segment, change)| (segment, change, page.0.get(&segment).cloned().unwrap_or_default());
-            let mut sent = futures::stream::iter(Vec::from_iter(segments.into_iter().map(with_parts)))
-                .map(|(segment, change, parts)| send_segment(read, uploader, segment, change, parts))
+            page.move_sparse(&mut changes);
+            let mut sent = futures::stream::iter(plan(&page, changes, uploader.shares))
+                .map(|updates| send_object(read, uploader, updates))
                 .buffered(width);
             let mut is_stored = true;
-            while let Some((segment, size, parts)) = sent.try_next().await? {
-                page.0.insert(segment, parts);
-                done += size;
+            while let Some(updates) = sent.try_next().await? {
+                let mut end = 0;
+                for Update { segment, changed_size, parts, .. } in updates {
+                    page.0.insert(segment, parts);
+                    done += changed_size;
+                    end = (segment + 1) * SEGMENT_SIZE;
+                }
                 is_stored = is_due();
                 if is_stored {
                     tree.set_page(uploader, number, &page).await?;
-                    save(&mut *tree, (segment + 1) * SEGMENT_SIZE, done).await?;
+                    save(&mut *tree, end, done).await?;
                 }
             }
             if !is_stored {
@@ -108,15 +117,44 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// Returns the segment, its changed bytes and its new parts.
-async fn send_segment(
+/// What becomes of one segment.
+struct Update {
+    segment: u64,
+    changed_size: u64,
+    /// The parts that stay, and the new one once it is sent.
+    parts: Vec<Part>,
+    send: Blocks,
+}
+
+/// The updates of a page in ascending order, grouped by the object that gets their blocks.
+fn plan(page: &Page, changes: BTreeMap<u64, Change>, shares: bool) -> Vec<Vec<Update>> {
+    let mut objects = Vec::<Vec<Update>>::new();
+    for (segment, change) in changes {
+        let mut parts = page.0.get(&segment).cloned().unwrap_or_default();
+        let send = change.apply(&mut parts);
+        let update = Update { segment, changed_size: (change.written.count() * BLOCK_SIZE) as u64, parts, send };
+        let fits = |object: &&mut Vec<Update>| {
+            let total = object.iter().map(|it| it.send.count()).sum::<usize>() + send.count();
+            let are_small = object[0].send.count().max(send.count()) <= SHARED_BLOCKS_MAX;
+            shares && are_small && total <= Share::TOTAL_MAX && object[0].segment / SHARED_SPAN == segment / SHARED_SPAN
+        };
+        match objects.last_mut().filter(fits) {
+            Some(object) => object.push(update),
+            None => objects.push(vec![update]),
+        }
+    }
+    objects
+}
+
+async fn send_object(
     read: &impl AsyncFn(u64, Blocks) -> Result<Vec<u8>>,
     uploader: &Uploader,
-    segment: u64,
-    change: Change,
-    mut parts: Vec<Part>,
-) -> Result<(u64, u64, Vec<Part>)> {
-    let blocks = change.apply(&mut parts);
-    parts.extend(uploader.part(blocks, read(segment, blocks).await?).await?);
-    Ok((segment, (change.written.count() * BLOCK_SIZE) as u64, parts))
+    mut updates: Vec<Update>,
+) -> Result<Vec<Update>> {
+    let contents = futures::future::try_join_all(updates.iter().map(|it| read(it.segment, it.send))).await?;
+    let parts = uploader.parts(updates.iter().map(|it| it.send).zip(contents).collect()).await?;
+    for (update, part) in updates.iter_mut().zip(parts) {
+        update.parts.extend(part);
+    }
+    Ok(updates)
 }

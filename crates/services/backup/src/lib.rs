@@ -9,6 +9,7 @@
 mod access;
 mod archive;
 pub mod browse;
+mod cache;
 pub mod catalog;
 mod changes;
 mod checks;

@@ -97,7 +97,8 @@ impl Appender {
             let mut blocks = Blocks::default();
             content.resize(piece.len().next_multiple_of(BLOCK_SIZE), 0);
             blocks.insert(0..content.len() / BLOCK_SIZE);
-            self.page.0.insert(self.size / SEGMENT_SIZE, Vec::from_iter(self.uploader.part(blocks, content).await?));
+            let parts = self.uploader.parts(vec![(blocks, content)]).await?;
+            self.page.0.insert(self.size / SEGMENT_SIZE, parts.into_iter().flatten().collect());
             self.size += piece.len() as u64;
         }
         if is_last { self.store_page().await } else { Ok(()) }

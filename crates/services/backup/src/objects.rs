@@ -1,6 +1,7 @@
 //! The objects of one series: compressed, encrypted, checksummed, and moved within a bandwidth limit.
 
-use crate::format::{Bundle, CataloguePage, Page, Part, Reference, Root, SEGMENT_SIZE, Series};
+use crate::cache::Cache;
+use crate::format::{Bundle, CataloguePage, Page, Part, Reference, Root, SEGMENT_SIZE, Series, Share};
 use crate::storage::Storage;
 use crate::{Error, Result};
 use cairn_export::keys::MasterKey;
@@ -13,6 +14,8 @@ use tokio::time::Instant;
 const COMPRESSION_LEVEL: i32 = 1;
 /// Objects in one directory: 2 to this power.
 pub(crate) const GROUP_BITS: u32 = 12;
+/// Shared objects that are kept for the next segments, of at most 1 MiB each.
+const SHARED_MAX: usize = 64;
 
 /// Both count toward the bandwidth limit, but the index does not queue behind the data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,6 +33,7 @@ pub(crate) struct Objects {
     bandwidth_limit: u64,
     /// When the bytes so far have had their time.
     paid: Cell<Instant>,
+    shared: Cache<(Reference, usize), Vec<u8>>,
 }
 
 /// The prefix of the objects of a series.
@@ -44,7 +48,14 @@ pub(crate) fn group_directory(series: &Series, time: Timestamp, group: u64) -> S
 
 impl Objects {
     pub fn new(storage: &Storage, series: &Series, key: Option<MasterKey>, bandwidth_limit: u64) -> Self {
-        Self { storage: storage.clone(), series: series.clone(), key, bandwidth_limit, paid: Cell::new(Instant::now()) }
+        Self {
+            storage: storage.clone(),
+            series: series.clone(),
+            key,
+            bandwidth_limit,
+            paid: Cell::new(Instant::now()),
+            shared: Cache::new(SHARED_MAX),
+        }
     }
 
     fn name(&self, time: Timestamp, number: u64) -> String {
@@ -136,17 +147,25 @@ impl Objects {
     }
 
     /// The live runs of a part, each with its offset in the volume.
-    pub async fn data(&self, segment: u64, Part { object, stored, live }: Part) -> Result<Vec<(u64, Vec<u8>)>> {
+    pub async fn data(&self, segment: u64, part: Part) -> Result<Vec<(u64, Vec<u8>)>> {
+        let Part { object, stored, live, share } = part;
         let start = segment * SEGMENT_SIZE;
-        let size = stored.count() * BLOCK_SIZE;
-        let cut = move |bytes: Vec<u8>| {
+        let Share { first, total } = share.unwrap_or(Share { first: 0, total: stored.count() });
+        let size = total * BLOCK_SIZE;
+        let cut = move |bytes: &[u8]| {
             let run = |run: std::ops::Range<usize>| {
-                let content = &bytes[stored.rank(run.start) * BLOCK_SIZE..][..run.len() * BLOCK_SIZE];
+                let content = &bytes[(first + stored.rank(run.start)) * BLOCK_SIZE..][..run.len() * BLOCK_SIZE];
                 (start + (run.start * BLOCK_SIZE) as u64, content.to_vec())
             };
-            (bytes.len() == size).then(|| live.runs().map(run).collect())
+            live.runs().map(run).collect()
         };
-        self.get(object, Class::Data, size, cut).await.map_err(|error| match error {
+        let runs = if share.is_some() {
+            let load = self.get(object, Class::Data, size, move |bytes| (bytes.len() == size).then_some(bytes));
+            self.shared.get((object, total), load).await.map(|bytes| cut(&bytes))
+        } else {
+            self.get(object, Class::Data, size, move |bytes| (bytes.len() == size).then(|| cut(&bytes))).await
+        };
+        runs.map_err(|error| match error {
             Error::Damaged(why) => Error::Damaged(format!("{why} (data of the MiB at byte {start})")),
             other => other,
         })

@@ -1,14 +1,18 @@
 //! Builds the tree of a new backup from that of its base, and walks the tree of a finished one.
 
 use crate::Result;
-use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE};
+use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE, SHARING_VERSION, Share};
 use crate::objects::{Class, Objects};
-use cairn_types::{BLOCK_SIZE, Timestamp};
+use cairn_admin::Local;
+use cairn_types::{BLOCK_SIZE, Level, Timestamp};
+use cairn_wire::mds::ask;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::cell::Cell;
 
 /// Pages that are read ahead.
 pub(crate) const PAGES_AHEAD_MAX: usize = 4;
+/// From this level on, every agent reads the backups of [`SHARING_VERSION`].
+const SHARING_LEVEL: Level = Level(7);
 
 /// Writes the objects of one attempt at one backup.
 pub(crate) struct Uploader {
@@ -18,12 +22,24 @@ pub(crate) struct Uploader {
     next: Cell<u64>,
     /// Bytes stored, with those of earlier attempts.
     pub sent: Cell<u64>,
+    /// Whether the few blocks of several segments may go into one object.
+    pub shares: bool,
 }
 
 impl Uploader {
     pub fn new(objects: Objects, time: Timestamp, sent: u64) -> Self {
         let first = u64::from(u32::from_le_bytes(cairn_env_real::random_bytes())) << 32;
-        Self { objects, time, next: Cell::new(first), sent: Cell::new(sent) }
+        Self { objects, time, next: Cell::new(first), sent: Cell::new(sent), shares: false }
+    }
+
+    /// Lets it share objects, unless the cluster is being upgraded.
+    pub async fn sharing(self, local: &Local) -> Result<Self> {
+        Ok(Self { shares: local.cluster.ask(ask::Levels).await?.cluster >= SHARING_LEVEL, ..self })
+    }
+
+    /// The version of its manifest, which would be `unshared` otherwise.
+    pub fn version(&self, unshared: u32) -> u32 {
+        if self.shares { SHARING_VERSION } else { unshared }
     }
 
     pub async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {
@@ -33,26 +49,41 @@ impl Uploader {
         Ok(object)
     }
 
-    /// Sends those of a segment's `blocks` that are not zeros. `content` has them one after the other.
-    pub async fn part(&self, blocks: Blocks, mut content: Vec<u8>) -> Result<Option<Part>> {
-        assert_eq!(content.len(), blocks.count() * BLOCK_SIZE);
-        let mut stored = Blocks::default();
-        let mut size = 0;
-        for (block, at) in blocks.runs().flatten().zip((0..).step_by(BLOCK_SIZE)) {
-            if content[at..at + BLOCK_SIZE] != [0; BLOCK_SIZE] {
-                if at != size {
-                    content.copy_within(at..at + BLOCK_SIZE, size);
-                }
-                stored.insert(block..block + 1);
-                size += BLOCK_SIZE;
-            }
+    /// Sends some blocks of each of several segments as one object, and returns the part of each. A segment's content
+    /// has its blocks one after the other. Zeros are left out.
+    pub async fn parts(&self, segments: Vec<(Blocks, Vec<u8>)>) -> Result<Vec<Option<Part>>> {
+        let mut all = Vec::new();
+        let mut places = Vec::new();
+        for (blocks, mut content) in segments {
+            places.push((all.len() / BLOCK_SIZE, remove_zeros(blocks, &mut content)));
+            if all.is_empty() { all = content } else { all.append(&mut content) }
         }
-        if size == 0 {
-            return Ok(None);
-        }
-        content.truncate(size);
-        Ok(Some(Part { object: self.put(Class::Data, content).await?, stored, live: stored }))
+        let total = all.len() / BLOCK_SIZE;
+        let object = if total > 0 { Some(self.put(Class::Data, all).await?) } else { None };
+        let part = |(first, stored): (usize, Blocks)| {
+            let share = (stored.count() < total).then_some(Share { first, total });
+            Some(Part { object: object.filter(|_| !stored.is_empty())?, stored, live: stored, share })
+        };
+        Ok(places.into_iter().map(part).collect())
     }
+}
+
+/// Returns the blocks that remain.
+fn remove_zeros(blocks: Blocks, content: &mut Vec<u8>) -> Blocks {
+    assert_eq!(content.len(), blocks.count() * BLOCK_SIZE);
+    let mut stored = Blocks::default();
+    let mut size = 0;
+    for (block, at) in blocks.runs().flatten().zip((0..).step_by(BLOCK_SIZE)) {
+        if content[at..at + BLOCK_SIZE] != [0; BLOCK_SIZE] {
+            if at != size {
+                content.copy_within(at..at + BLOCK_SIZE, size);
+            }
+            stored.insert(block..block + 1);
+            size += BLOCK_SIZE;
+        }
+    }
+    content.truncate(size);
+    stored
 }
 
 /// The index of a backup that is being made.

@@ -77,15 +77,15 @@ impl Bench {
                 reply.epoch = request.epoch;
                 if request.op == DataOp::Read {
                     reply.block_count = 1;
-                    reply.checksums = vec![self.sum];
+                    reply.checksums = vec![self.sum].into();
                     data = self.block.clone();
                 }
-                let mut bytes = Vec::new();
-                reply.encode(&mut bytes);
-                (FrameKind::DataReply, bytes)
+                let bytes = reply.encode();
+                (FrameKind::DataReply, bytes.into_vec())
             }
         };
-        self.events.push_back(NetEvent::Frame { link, frame: Frame { kind, id, prefix, payload: data } });
+        self.events
+            .push_back(NetEvent::Frame { link, frame: Frame { kind, id, prefix: prefix.into(), payload: data } });
     }
 
     fn drain(&mut self) {

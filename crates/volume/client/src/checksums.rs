@@ -1,6 +1,6 @@
 //! The checksums of the blocks of a read or write. Workers share those of a large one, with the same result.
 
-use cairn_env::Buf;
+use cairn_env::{Buf, Checksums};
 use cairn_env_real::workers::Workers;
 use cairn_stdx::checksum::crc64;
 use cairn_types::BLOCK_SIZE;
@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const PIECE_BLOCKS: usize = 64;
 
 /// One checksum for each block of `data`, whose buffers are whole blocks.
-pub(crate) fn compute(workers: Workers, data: &[Buf]) -> Vec<u64> {
-    let mut checksums = Vec::with_capacity(data.iter().map(|buf| buf.len() / BLOCK_SIZE).sum());
+pub(crate) fn compute(workers: Workers, data: &[Buf]) -> Checksums {
+    let mut checksums = Checksums::with_capacity(data.iter().map(|buf| buf.len() / BLOCK_SIZE).sum());
     for buf in data {
         let blocks = buf.as_chunks::<BLOCK_SIZE>().0;
         let start = checksums.len();
@@ -64,7 +64,7 @@ mod tests {
         let expected: Vec<u64> = bytes.chunks(BLOCK_SIZE).map(crc64).collect();
         let whole = Buf::copy_from(&bytes);
         let data = [(0, 3), (3, 200), (203, 65)].map(|(at, count)| whole.slice(at * BLOCK_SIZE, count * BLOCK_SIZE));
-        until_workers_have_helped(|workers| assert_eq!(compute(workers, &data), expected));
+        until_workers_have_helped(|workers| assert_eq!(compute(workers, &data)[..], expected));
     }
 
     #[test]

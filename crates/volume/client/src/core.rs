@@ -211,6 +211,13 @@ impl ClientCore {
         std::mem::take(&mut self.done)
     }
 
+    /// Takes back the emptied list of [`ClientCore::take_completions`], for its memory.
+    pub(crate) fn reuse(&mut self, empty: Vec<Completion>) {
+        if self.done.is_empty() {
+            self.done = empty;
+        }
+    }
+
     /// The last reported addresses of the metadata servers, or none yet. The shell saves them for the next start.
     pub fn mds_servers(&self) -> &[SocketAddr] {
         self.session.servers()

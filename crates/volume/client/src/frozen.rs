@@ -265,9 +265,9 @@ impl Pending {
             settled: Sequence(0),
             first_block,
             block_count,
-            checksums: Vec::new(),
+            checksums: Default::default(),
         };
-        Packet::data(&request, Vec::new())
+        Packet::data(&request, Default::default())
     }
 
     /// The outcome when every replica has failed.

@@ -43,7 +43,7 @@ use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
 use cairn_wire::mds::{CsFlags, CsInfo, CsState};
 use cairn_wire::reach::{ECHO_ID, Redial};
-use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
+use cairn_wire::{Frame, FrameKind, LinkId, NetEffect, Prefix};
 use lag::Lag;
 use late_reads::{LateReads, ReadLatency};
 use progress::{Congestion, LinkSample};
@@ -270,6 +270,7 @@ pub(crate) struct Servers {
     adopted_session: Option<ClientId>,
     late_reads: LateReads,
     passes: passes::Passes,
+    pub(crate) packets: request::SparePackets,
     /// Drained by the core.
     pub(crate) held_up: VecDeque<HeldUp>,
     /// Servers that have kept this client waiting, until the leader is told.
@@ -898,6 +899,7 @@ impl Servers {
         }
         let is_catching_up = matches!(&answer, Answer::Data(reply, _) if reply.flags & FLAG_CATCHING_UP != 0);
         self.note_latency(io.now, number, &sent, is_catching_up);
+        self.packets.keep(sent.packet);
         Some((sent.owner?, answer))
     }
 
@@ -981,7 +983,7 @@ fn transmit(io: &mut Io<'_>, link: LinkId, id: u64, packet: &Packet) {
         link,
         kind: packet.kind,
         id,
-        prefix: packet.prefix.clone(),
+        prefix: Prefix::from_slice(&packet.prefix),
         payload: packet.payload.clone(),
     });
 }

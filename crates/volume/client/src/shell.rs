@@ -351,13 +351,14 @@ impl LocalClient {
         }
         self.keep_servers();
         // Peeking does not schedule a turn of the reactor if nothing has completed.
-        let completions = self.0.reactor.peek_mut(ClientCore::take_completions);
-        for completion in completions {
+        let mut completions = self.0.reactor.peek_mut(ClientCore::take_completions);
+        for completion in completions.drain(..) {
             match completion {
                 Completion::Notice(notice) => self.notice(notice),
                 other => other.run(),
             }
         }
+        self.0.reactor.peek_mut(|core| core.reuse(completions));
     }
 
     /// Keeps the addresses of the metadata servers for the next start, when they changed.

@@ -158,8 +158,8 @@ impl Links {
             link,
             kind: FrameKind::Forward,
             id,
-            prefix: cairn_wire::encode(message),
-            payload,
+            prefix: cairn_wire::encode(message).into(),
+            payload: payload.into(),
         });
     }
 

@@ -42,7 +42,7 @@ fn in_halves(done: UnitDone) -> [UnitDone; 2] {
             let Some(other) = earlier.take() else { return earlier.set(Some(own)) };
             let whole = match if is_first { (own, other) } else { (other, own) } {
                 (Ok(BlockReply::Data(first)), Ok(BlockReply::Data(second))) => {
-                    Ok(BlockReply::Data([first, second].concat()))
+                    Ok(BlockReply::Data(first.into_iter().chain(second).collect()))
                 }
                 (first, second) => first.and(second),
             };
@@ -137,7 +137,7 @@ mod tests {
             assert_eq!(sizes, [(0, 7680), (2, 8192), (4, 4128)]);
             for (index, piece) in pieces.into_iter().enumerate().rev() {
                 assert!(outcome.take().is_none());
-                let data = Ok(Output::Block(BlockReply::Data(vec![Buf::copy_from(&[index as u8])])));
+                let data = Ok(Output::Block(BlockReply::Data([Buf::copy_from(&[index as u8])].into())));
                 piece.finish(if failing == Some(index) { Err(UnitError::Aborted) } else { data });
             }
             let bytes = outcome.take().unwrap().ok().map(|reply| match reply {

@@ -40,6 +40,6 @@ pub(crate) fn submit(unit: &dyn Unit, nexus: &Rc<Nexus>, op: BlockOp, abort: &Ab
                 Err(error) => return done(Err(error)),
             }
         }
-        done(Ok(if data.is_empty() { BlockReply::Done } else { BlockReply::Data(data) }));
+        done(Ok(if data.is_empty() { BlockReply::Done } else { BlockReply::Data(data.into()) }));
     });
 }

@@ -117,7 +117,7 @@ impl Volume for Zeros {
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
         done(Ok(match op {
-            BlockOp::Read { len, .. } => BlockReply::Data(vec![Buf::zeroed(len as usize)]),
+            BlockOp::Read { len, .. } => BlockReply::Data([Buf::zeroed(len as usize)].into()),
             BlockOp::Extents { offset, len } => BlockReply::Extents(vec![Extent { offset, len, data: true }]),
             _ => BlockReply::Done,
         }));

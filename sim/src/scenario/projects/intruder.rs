@@ -290,7 +290,13 @@ impl Intruder {
         for (id, op) in (2..).zip([DataOp::Read, DataOp::Write, DataOp::Unmap, DataOp::Flush, DataOp::Confirm]) {
             let flags = *self.rng.choose(&[0, FLAG_FROZEN, FLAG_REPAIR]).expect("not empty");
             let (prefix, payload) = data_request(op, flags, claim, entry, &[7; cairn_types::BLOCK_SIZE]);
-            out.net.push(NetEffect::Send { link, kind: FrameKind::Data, id, prefix, payload });
+            out.net.push(NetEffect::Send {
+                link,
+                kind: FrameKind::Data,
+                id,
+                prefix: prefix.into(),
+                payload: payload.into(),
+            });
         }
     }
 
@@ -320,7 +326,13 @@ impl Intruder {
         out.send(link, FrameKind::CsCall, PASS_ID, cairn_wire::encode(&CsRequest::Present(pass)));
         for &(id, op) in ops {
             let (prefix, payload) = data_request(op, 0, claim, entry, &block);
-            out.net.push(NetEffect::Send { link, kind: FrameKind::Data, id, prefix, payload });
+            out.net.push(NetEffect::Send {
+                link,
+                kind: FrameKind::Data,
+                id,
+                prefix: prefix.into(),
+                payload: payload.into(),
+            });
         }
     }
 
@@ -387,9 +399,8 @@ fn data_request(
         block_count: u32::from(!matches!(op, DataOp::Flush | DataOp::Confirm)),
         checksums: payload.iter().map(|block| cairn_stdx::checksum::crc64(block)).collect(),
     };
-    let mut prefix = Vec::new();
-    request.encode(&mut prefix);
-    (prefix, payload)
+    let prefix = request.encode();
+    (prefix.into_vec(), payload)
 }
 
 fn list_volumes() -> MdsRequest {

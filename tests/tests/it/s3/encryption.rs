@@ -54,6 +54,9 @@ fn write_all_ways(s3: &S3, bucket: &str, mode: Headers<'_>, key: Headers<'_>, bo
     let mut source: Vec<(&str, &str)> = names.iter().zip(key).map(|(name, (_, value))| (&**name, *value)).collect();
     source.push(("x-amz-copy-source", &whole));
     s3.send("PUT", &format!("/{bucket}/copy"), &[mode, &source].concat(), "").ok();
+    let copy = format!("{bucket}/copy");
+    let onto_itself = [("x-amz-copy-source", &copy[..]), ("x-amz-metadata-directive", "REPLACE")];
+    s3.send("PUT", &format!("/{copy}"), &[mode, &source[..source.len() - 1], &onto_itself].concat(), "").ok();
     let id = s3.send("POST", &format!("/{bucket}/parts?uploads"), mode, "").ok().all("UploadId").remove(0);
     let part = |number: u8| format!("/{bucket}/parts?uploadId={id}&partNumber={number}");
     source.push(("x-amz-copy-source-range", "bytes=0-5242880"));

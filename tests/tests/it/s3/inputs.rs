@@ -61,6 +61,12 @@ fn object_headers(writer: &S3, reader: &S3) {
     let source = ("x-amz-copy-source", "/inputs/object");
     assert_eq!(copy(&[source]), ["", "", "max-age=9"]);
     assert_eq!(copy(&[source, CLASS, (REDIRECT, "/new")]), [CLASS.1, "/new", "max-age=9"]);
+    let itself = ("x-amz-copy-source", "/inputs/copy");
+    assert_eq!(
+        copy(&[itself, ("x-amz-metadata-directive", "REPLACE"), ("cache-control", "no-store")]),
+        ["", "", "no-store"]
+    );
+    assert_eq!(reader.get("/inputs/copy").body, b"123456789"[..]);
 }
 
 fn uploads(writer: &S3, reader: &S3) {

@@ -171,7 +171,7 @@ fn run(driver: &mut Driver<'_>, load: Load, leaves: &mut dyn Iterator<Item = u64
             epoch: EPOCH,
             sequence: Sequence(0),
             first_block,
-            checksums: vec![ZERO_BLOCK_CHECKSUM; load.blocks as usize],
+            checksums: vec![ZERO_BLOCK_CHECKSUM; load.blocks as usize].into(),
             data: zeros.clone(),
             durable: false,
             copied: false,

@@ -195,7 +195,7 @@ impl Fleet {
                         let frame = Frame { kind, id, prefix, payload: Buf::copy_from(&bytes.concat()) };
                         self.post(other, Event::Net(NetEvent::Frame { link, frame }));
                     }
-                    Some(&End::Real(link)) => out.send(link, kind, id, self.with_sizes(kind, prefix)),
+                    Some(&End::Real(link)) => out.send(link, kind, id, self.with_sizes(kind, prefix.into_vec())),
                     None => {}
                 },
             }

@@ -35,7 +35,7 @@ fn a_write_travels_from_the_socket_to_the_disk_and_is_answered() {
             client.send(link, FrameKind::Data, id, b"D", vec![Buf::copy_from(&[id as u8; 4096])]);
         }
         let replies = client.until(|echo| (echo.frames.len() == 256).then(|| std::mem::take(&mut echo.frames))).await;
-        assert!(replies.iter().all(|(_, frame)| frame.prefix == [1]));
+        assert!(replies.iter().all(|(_, frame)| frame.prefix[..] == [1]));
         let stats = server.reactor.stats();
         assert_eq!((stats.disk_requests, stats.disk_completions), (256, 256));
         assert!(stats.turns < 1000, "requests are served in batches: {stats:?}");

@@ -38,7 +38,7 @@ fn frames_of_every_size(server: impl FnOnce() -> Host) {
             assert_eq!((*from, frame.id), (link, id as u64));
             assert!(frame.payload == *sent && frame.payload.is_aligned());
         }
-        assert!(frames[11].1.prefix == control[..]);
+        assert!(frames[11].1.prefix[..] == control[..]);
         let ups = server.reactor.with(|echo, _, _| echo.ups.clone());
         assert_eq!((ups.len(), ups[0].1), (1, CLIENT));
         assert!(ups[0].0.is_accepted() && !link.is_accepted());

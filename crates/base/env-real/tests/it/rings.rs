@@ -140,7 +140,7 @@ impl Local {
 
     async fn ask(&mut self, prefix: &[u8], fd: Option<OwnedFd>) -> Vec<u8> {
         self.send(FrameKind::Auth, prefix, fd);
-        self.frame().await.prefix
+        self.frame().await.prefix.into_vec()
     }
 
     async fn frame(&mut self) -> Frame {
@@ -161,7 +161,7 @@ impl Local {
 
     async fn assert_served_on_the_socket(&mut self) {
         self.send(FrameKind::MdsCall, b"hello", None);
-        assert_eq!(self.frame().await.prefix, b"hello");
+        assert_eq!(self.frame().await.prefix[..], *b"hello");
     }
 
     fn ring_doorbell(&mut self) {
@@ -401,13 +401,13 @@ fn a_client_stays_on_the_socket_if_the_server_declines_or_sends_bad_memory() {
                 client.send(link, FrameKind::Data, 1, b"E", Vec::new());
                 assert_eq!(local.frame().await.kind, FrameKind::Data);
             }
-            assert!(local.frame().await.prefix == OFFER && local.fd.is_some());
+            assert!(local.frame().await.prefix[..] == OFFER && local.fd.is_some());
             local.send(FrameKind::Auth, &answer, Some(tempfile::tempfile().unwrap().into()));
             // A read ends at the descriptor, and must not leave this frame behind.
             local.send(FrameKind::MdsPush, b"news", None);
             eventually(|| client.reactor.peek_mut(|echo| echo.frames.pop())).await;
             if answer == OFFER {
-                assert_eq!(local.frame().await.prefix, DECLINE);
+                assert_eq!(local.frame().await.prefix[..], DECLINE);
             }
             for _ in 0..2 * OFFER_AT_REQUEST {
                 client.send(link, FrameKind::Data, 1, b"E", Vec::new());

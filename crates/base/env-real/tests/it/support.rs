@@ -43,10 +43,11 @@ impl Echo {
     fn serve(&mut self, link: LinkId, frame: Frame, out: &mut Effects) {
         let Frame { id, prefix, payload, .. } = frame;
         self.served.push(id);
-        let reply = |payload| NetEffect::Send { link, kind: FrameKind::DataReply, id, prefix: Vec::new(), payload };
+        let reply =
+            |payload| NetEffect::Send { link, kind: FrameKind::DataReply, id, prefix: Default::default(), payload };
         match prefix.first() {
             // As many replies as the second byte says, each the whole payload.
-            Some(b'M') => (0..prefix[1]).for_each(|_| out.net.push(reply(vec![payload.clone()]))),
+            Some(b'M') => (0..prefix[1]).for_each(|_| out.net.push(reply(vec![payload.clone()].into()))),
             // To the disk and back.
             Some(b'D') => {
                 self.ios += 1;
@@ -54,15 +55,18 @@ impl Echo {
                 let op = DiskOp::Write { offset: (id % 256) * 4096, bufs: vec![payload] };
                 out.disk.push((DiskIndex(0), DiskRequest { io: IoId(self.ios), op }));
             }
-            Some(b'C') if prefix == b"Close" => out.net.push(NetEffect::Close { link }),
+            Some(b'C') if prefix[..] == *b"Close" => out.net.push(NetEffect::Close { link }),
             Some(b'F') => out.fatal = Some("told to".to_owned()),
             _ => {
                 let half = payload.len() / 2;
                 let pieces = vec![payload.slice(0, half), payload.slice(half, payload.len() - half)];
-                let (kind, prefix) =
-                    if payload.is_empty() { (FrameKind::MdsReply, prefix) } else { (FrameKind::DataReply, vec![]) };
+                let (kind, prefix) = if payload.is_empty() {
+                    (FrameKind::MdsReply, prefix)
+                } else {
+                    (FrameKind::DataReply, Default::default())
+                };
                 let payload = if payload.is_empty() { vec![] } else { pieces };
-                out.net.push(NetEffect::Send { link, kind, id, prefix, payload });
+                out.net.push(NetEffect::Send { link, kind, id, prefix, payload: payload.into() });
             }
         }
     }
@@ -163,7 +167,9 @@ impl Host {
 
     pub fn send(&self, link: LinkId, kind: FrameKind, id: u64, prefix: &[u8], payload: Vec<Buf>) {
         let prefix = prefix.to_vec();
-        self.reactor.with(|_, _, out| out.net.push(NetEffect::Send { link, kind, id, prefix, payload }));
+        self.reactor.with(|_, _, out| {
+            out.net.push(NetEffect::Send { link, kind, id, prefix: prefix.into(), payload: payload.into() })
+        });
     }
 
     /// Waits until the process is in the state `find` looks for.

@@ -67,7 +67,7 @@ impl Connection {
             (Action::Block(op), Some(lun)) => {
                 let done = move |result| {
                     let outcome = match result {
-                        Ok(BlockReply::Data(data)) => Outcome { status: Status::Good, data, size },
+                        Ok(BlockReply::Data(data)) => Outcome { status: Status::Good, data: data.into_vec(), size },
                         Ok(_) => Outcome::good(size),
                         Err(error) => connection.status_of(error).into(),
                     };
@@ -143,8 +143,11 @@ impl Job {
             Action::Answer(outcome) => return Ok(outcome),
             Action::AnswerIfAllowed(access, outcome) => return self.reservations(access).await.map(|_| outcome),
             Action::ReserveIn(request) => return Ok(request.answer(&self.reservation_state().await?)),
-            Action::LbaStatus(request) => match self.submit(request.operation()).await? {
-                BlockReply::Extents(extents) => return Ok(request.answer(&extents)),
+            Action::LbaStatus(request) => match self.submit(request.operation(&self.lun.lookahead)).await? {
+                BlockReply::Extents(extents) => {
+                    self.lun.lookahead.note(&extents);
+                    return Ok(request.answer(&extents));
+                }
                 _ => return Err(Sense::INTERNAL_TARGET_FAILURE.into()),
             },
             Action::Block(op) => drop(self.submit(op).await?),
@@ -208,7 +211,7 @@ impl Job {
 
     async fn read(&self, offset: u64, len: u32) -> Result<Vec<Buf>, Status> {
         match self.submit(BlockOp::Read { offset, len }).await? {
-            BlockReply::Data(data) => Ok(data),
+            BlockReply::Data(data) => Ok(data.into_vec()),
             _ => Err(Sense::INTERNAL_TARGET_FAILURE.into()),
         }
     }

@@ -1,6 +1,7 @@
 //! Logical units, and the state that each session keeps for them.
 
 use super::Shared;
+use cairn_env::block::Lookahead;
 use cairn_iscsi_proto::scsi::{Attention, Attentions, Disk};
 pub use cairn_records::iscsi::SectorFormat;
 use cairn_target::Unit;
@@ -15,6 +16,7 @@ pub struct LunSpec {
 
 pub(super) struct Lun {
     pub unit: Rc<dyn Unit>,
+    pub lookahead: Lookahead,
     format: SectorFormat,
     identity: [u8; 16],
 }
@@ -22,7 +24,7 @@ pub(super) struct Lun {
 impl Lun {
     /// From now on the unit's notices reach the sessions that see it.
     pub fn new(server: &Rc<Shared>, LunSpec { unit, format }: LunSpec) -> Rc<Self> {
-        let lun = Rc::new(Self { identity: unit.identity(), unit, format });
+        let lun = Rc::new(Self { identity: unit.identity(), unit, format, lookahead: Lookahead::default() });
         let server = Rc::downgrade(server);
         let weak = Rc::downgrade(&lun);
         lun.unit.watch(Box::new(move |notice| {

@@ -54,7 +54,7 @@ impl BlockDevice for Memory {
                 BlockReply::Done
             }
             BlockOp::Read { offset, len } => {
-                BlockReply::Data(vec![Buf::copy_from(&self.bytes.borrow()[offset as usize..][..len as usize])])
+                BlockReply::Data([Buf::copy_from(&self.bytes.borrow()[offset as usize..][..len as usize])].into())
             }
             other => panic!("no test sends {other:?}"),
         };

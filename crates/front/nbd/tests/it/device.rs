@@ -135,7 +135,7 @@ impl State {
                 let bytes = &self.data[self.range(offset, u64::from(len))?];
                 // In two pieces, as a volume would answer across a chunk boundary.
                 let (head, tail) = bytes.split_at(bytes.len() / 2);
-                Ok(BlockReply::Data(vec![Buf::copy_from(head), Buf::copy_from(tail)]))
+                Ok(BlockReply::Data(vec![Buf::copy_from(head), Buf::copy_from(tail)].into()))
             }
             BlockOp::Write { offset, data, fua } => {
                 assert!(data.is_aligned(), "payloads land in aligned buffers");

@@ -32,7 +32,7 @@ impl Memory {
                 let pages = offset / SIZE..(offset + u64::from(len)).div_ceil(SIZE);
                 let all: Vec<_> = pages.map(|n| self.visible.get(&n).cloned().unwrap_or(vec![0; PAGE])).collect();
                 let data = Buf::copy_from(&all.concat()).slice((offset % SIZE) as usize, len as usize);
-                return Ok(BlockReply::Data(vec![data]));
+                return Ok(BlockReply::Data([data].into()));
             }
             BlockOp::Write { offset, data, fua } => {
                 assert_eq!(offset % SIZE, 0);

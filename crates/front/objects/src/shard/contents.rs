@@ -47,9 +47,9 @@ fn is_about_keys(request: &Request) -> bool {
 
 /// True for a request that stores something new. Changes of tags and retention may be what allows a deletion.
 fn adds(request: &Request) -> bool {
-    use KeyRequest::{CreateUpload, Import, Put, PutPart, Reserve};
+    use KeyRequest::{CreateUpload, Import, Put, PutPart, Renew, Reserve};
     let Request::Key(_, request) = request else { return false };
-    matches!(request, Put { .. } | CreateUpload { .. } | PutPart { .. } | Reserve { .. } | Import { .. })
+    matches!(request, Put { .. } | CreateUpload { .. } | PutPart { .. } | Reserve { .. } | Import { .. } | Renew { .. })
 }
 
 fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Error> {

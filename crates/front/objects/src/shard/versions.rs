@@ -134,6 +134,18 @@ fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &C
     Ok(described(object))
 }
 
+/// See [`KeyRequest::Renew`].
+fn renew(index: &mut Index, at: &Target, attributes: Attributes, condition: &Condition) -> Result<Reply, Error> {
+    let latest = find(index, at.bucket, &at.key, Which::Latest)?;
+    check(condition, latest.as_ref())?;
+    let old = latest.filter(|it| it.is_null && !it.is_delete_marker).ok_or(Error::Conflict)?;
+    if old.is_locked(lock_ms(), false) {
+        return Err(Error::Locked);
+    }
+    index.delete(keys::entry(VERSIONS, at.bucket, &at.key, old.sequence));
+    add_version(index, at, Object { sequence: 0, revision: 0, attributes, ..old }, &Condition::default())
+}
+
 /// See [`KeyRequest::Import`]. Versions may arrive in any order.
 fn import(index: &mut Index, at: &Target, version: Version, condition: &Condition) -> Result<Reply, Error> {
     if !version.is_sound() {
@@ -295,6 +307,7 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
         KeyRequest::Import { object, parts, condition } => {
             import(index, at, Version { object: *object, parts }, &condition)
         }
+        KeyRequest::Renew { attributes, condition } => renew(index, at, *attributes, &condition),
         KeyRequest::Abort { upload } => {
             let (key, object) = upload_of(index, at, upload)?;
             index.delete(key);

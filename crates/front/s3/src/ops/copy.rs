@@ -1,9 +1,9 @@
-//! CopyObject, and the source of UploadPartCopy. The body is rewritten, while `keepalive` holds the connection open.
+//! CopyObject, and the source of UploadPartCopy. While a body is copied, `keepalive` holds the connection open.
 
 use super::etag;
 use super::read::{is_wanted, shown_version};
 use super::source::{Source, admit};
-use super::write::{announce, commit, condition};
+use super::write::{announce, commit, conclude, condition};
 use crate::attributes::{self, REDIRECT, modified};
 use crate::call::Call;
 use crate::digests::{self, with_checksum};
@@ -12,7 +12,7 @@ use crate::error::{Failure, Result};
 use crate::keepalive::SILENCE_MAX;
 use crate::permissions::Access;
 use cairn_objects::catalog::Bucket;
-use cairn_objects::encryption::Cipher;
+use cairn_objects::encryption::{Cipher, Envelope, KeySource};
 use cairn_objects::model::{Attributes, Condition, Object, Usage, Versioning};
 use cairn_objects::{Error, Found, now_ms};
 use s3s::dto::*;
@@ -91,10 +91,25 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     if is_onto_itself && !replaces_headers && !changes_body && call.header(REDIRECT).is_none() {
         return Err(fail!(InvalidRequest, "a copy of an object onto itself must change its metadata or encryption"));
     }
-    let algorithm = algorithm.or(old.checksum.as_ref().map(|it| it.algorithm));
+    let old_algorithm = old.checksum.as_ref().map(|it| it.algorithm);
+    let algorithm = algorithm.or(old_algorithm);
+    let is_null = bucket.versioning != Versioning::Enabled;
+    // A change of the metadata must not bring the old body back over a write that came in between.
+    let unchanged = is_onto_itself.then_some((old.sequence, old.revision));
+    let replaces_source = is_onto_itself && is_null && old.is_null;
+    if replaces_source
+        && algorithm == old_algorithm
+        && has_same_key(&old.attributes, &attributes)?
+        && call.objects.can_renew().await?
+    {
+        if let Some(envelope) = Envelope::of(&old.attributes)? {
+            envelope.replace(&mut attributes);
+        }
+        let outcome = call.objects.renew(&bucket, key, attributes, Condition { unchanged, ..condition(call) }).await;
+        return conclude(call, &bucket, key, outcome).map(output);
+    }
     let source = Source::of_object(call, &found, old_cipher, 0..old.size, algorithm)?;
     admit(call, &bucket, Usage { objects: 1, bytes: old.size }).await?;
-    let is_null = bucket.versioning != Versioning::Enabled;
     let mut object = Object { attributes, is_null, size: old.size, modified_ms: now_ms(), ..Object::default() };
     let stored = {
         let writer = call.objects.write(&bucket, key, cipher).await?;
@@ -109,14 +124,22 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
             }
         }
     };
-    // A change of the metadata must not bring the old body back over a write that came in between.
-    let unchanged = is_onto_itself.then_some((old.sequence, old.revision));
-    let object = commit(call, &bucket, key, stored, object, unchanged).await?;
+    commit(call, &bucket, key, stored, object, unchanged).await.map(output)
+}
+
+/// True if a body that was stored for one set of attributes also serves the other.
+fn has_same_key(old: &Attributes, new: &Attributes) -> Result<bool> {
+    let source = |attributes| Envelope::of(attributes).map(|it| it.map(|envelope| envelope.source));
+    let old = source(old)?;
+    Ok(old != Some(KeySource::Customer) && old == source(new)?)
+}
+
+fn output(object: Object) -> CopyObjectOutput {
     let result = CopyObjectResult {
         e_tag: etag(&object.etag),
         checksum_type: digests::type_of(&object),
         last_modified: modified(object.modified_ms),
         ..Default::default()
     };
-    Ok(CopyObjectOutput { copy_object_result: Some(with_checksum!(result, object.checksum)), ..Default::default() })
+    CopyObjectOutput { copy_object_result: Some(with_checksum!(result, object.checksum)), ..Default::default() }
 }

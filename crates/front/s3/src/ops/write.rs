@@ -43,10 +43,19 @@ pub async fn commit(
     unchanged: Option<(u64, u32)>,
 ) -> Result<Object> {
     let object = Object { etag: digests::hex(&etag), checksum, ..object };
-    let condition = condition(call);
-    let is_unconditional = condition == Condition::default();
-    let object = match call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition }).await {
-        Err(Error::PreconditionFailed) if is_unconditional => return Err(Error::Conflict.into()),
+    let outcome = call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition(call) }).await;
+    conclude(call, bucket, key, outcome)
+}
+
+/// Answers with the new version. If a condition has failed that the client did not set, another write came between.
+pub fn conclude(
+    call: &mut Call,
+    bucket: &Bucket,
+    key: &str,
+    outcome: std::result::Result<Object, Error>,
+) -> Result<Object> {
+    let object = match outcome {
+        Err(Error::PreconditionFailed) if condition(call) == Condition::default() => return Err(Error::Conflict.into()),
         outcome => outcome?,
     };
     announce(&mut call.reply, bucket, key, &object);

@@ -248,7 +248,9 @@ impl Shared {
                 let inside = capacity.saturating_sub(*offset) as u32;
                 let zeros = Buf::zeroed((*len - inside) as usize);
                 let pad = move |result: BlockResult| match result {
-                    Ok(BlockReply::Data(pieces)) => done(Ok(BlockReply::Data([pieces, vec![zeros]].concat()))),
+                    Ok(BlockReply::Data(pieces)) => {
+                        done(Ok(BlockReply::Data(pieces.into_iter().chain([zeros]).collect())))
+                    }
                     other => done(other),
                 };
                 return volume.submit(BlockOp::Read { offset: capacity.min(*offset), len: inside }, Box::new(pad));

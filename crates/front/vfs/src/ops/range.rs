@@ -11,7 +11,7 @@ use crate::sharing::message::FileAction;
 use crate::sharing::{FORWARD, forward};
 use crate::{Errno, quotas, snapshots};
 use cairn_env::Buf;
-use cairn_env::block::{BlockOp, Extent};
+use cairn_env::block::{BlockOp, Extent, Lookahead};
 use cairn_wire::mds::LeaseMode;
 use std::rc::Rc;
 
@@ -118,6 +118,7 @@ async fn seek_here(core: &Core, file: &Rc<File>, mut offset: u64, data: bool, ca
         // Dirty pages must not be taken for holes. An invalidation makes the kernel write them back.
         until(|then| core.notifier.invalidate(file.inode, true, then)).await;
     }
+    let lookahead = Lookahead::default();
     loop {
         core.leases.volume(file, LeaseMode::Shared).await?;
         let size = file.size();
@@ -125,7 +126,8 @@ async fn seek_here(core: &Core, file: &Rc<File>, mut offset: u64, data: bool, ca
             // The end of a file counts as a hole, but only as seen from inside the file.
             return Err(Errno::ENXIO);
         }
-        let extents = core.io.extents(file, LeaseMode::Shared, offset, size - offset).await?;
+        let extents = core.io.extents(file, LeaseMode::Shared, offset, lookahead.limit(size - offset)).await?;
+        lookahead.note(&extents);
         if let Some(found) = find(&extents, offset, data) {
             return Ok(found);
         }

@@ -78,7 +78,7 @@ pub(crate) async fn read_here(core: &Rc<Core>, file: &Rc<File>, offset: u64, len
         return Ok(Vec::new());
     }
     match core.io.run(file, LeaseMode::Shared, BlockOp::Read { offset, len }).await? {
-        BlockReply::Data(pieces) => Ok(pieces),
+        BlockReply::Data(pieces) => Ok(pieces.into_vec()),
         _ => {
             core.log.line(format_args!("a read completed without data"));
             Err(Errno::EIO)

@@ -69,7 +69,7 @@ pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Do
     }
     spawn_operation(core, done, async move |core: Rc<Core>| {
         match run(&core, inode, Query::Data { offset, len }).await? {
-            BlockReply::Data(pieces) => Ok(pieces),
+            BlockReply::Data(pieces) => Ok(pieces.into_vec()),
             _ => Err(Errno::EIO),
         }
     });
@@ -103,7 +103,7 @@ async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply
     let mut source = nodes::get(&core.snapshots, place).await.map_err(|error| core.context.errno_of(&error))?.source;
     for _ in 0..ATTEMPTS_MAX {
         let outcome = match (source, query) {
-            (Source::None, Query::Data { len, .. }) => Ok(BlockReply::Data(vec![Buf::zeroed(len as usize)])),
+            (Source::None, Query::Data { len, .. }) => Ok(BlockReply::Data([Buf::zeroed(len as usize)].into())),
             (Source::None, Query::Extents { offset, len }) => Ok(one_extent(offset, len, false)),
             (Source::Packed { .. }, Query::Extents { offset, len }) => Ok(one_extent(offset, len, true)),
             (Source::Packed { file, pointer }, Query::Data { offset, len }) => {
@@ -137,7 +137,7 @@ fn one_extent(offset: u64, len: u64, data: bool) -> BlockReply {
 
 fn part_of(content: &Buf, offset: u64, len: u32) -> BlockReply {
     let start = offset.min(content.len() as u64) as usize;
-    BlockReply::Data(vec![content.slice(start, (content.len() - start).min(len as usize))])
+    BlockReply::Data([content.slice(start, (content.len() - start).min(len as usize))].into())
 }
 
 async fn read_record(core: &Core, file: InodeId, pointer: Pointer) -> Result<Buf, Errno> {
@@ -236,7 +236,7 @@ async fn read_open(core: &Rc<Core>, file: &Rc<File>, handle: u64, query: Query) 
     }
     match query {
         Query::Data { offset, len } => {
-            completion(|done| core.read(handle, offset, len, done)).await.map(BlockReply::Data)
+            completion(|done| core.read(handle, offset, len, done)).await.map(|pieces| BlockReply::Data(pieces.into()))
         }
         Query::Extents { offset, len } => match core.io.list_extents(file, LeaseMode::Shared, offset, len).await {
             // A hole may always be taken for data.

@@ -228,7 +228,7 @@ impl Volume for Content {
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let (step, reply) = match op {
             BlockOp::Read { len, .. } => {
-                ("read", BlockReply::Data(vec![Buf::copy_from(&vec![self.inode.0 as u8; len as usize])]))
+                ("read", BlockReply::Data([Buf::copy_from(&vec![self.inode.0 as u8; len as usize])].into()))
             }
             BlockOp::Write { .. } => ("write", BlockReply::Done),
             BlockOp::Flush => ("flush", BlockReply::Done),

@@ -3,7 +3,7 @@
 use super::{Access, Action, Command, Disk, Outcome, Plan, Sense, big_endian, opcode, set, with_length};
 use crate::limits::TRANSFER_MAX;
 use cairn_env::Buf;
-use cairn_env::block::{BlockOp, Extent};
+use cairn_env::block::{BlockOp, Extent, Lookahead};
 
 // The group code, in the top three bits of an operation code, gives the length of the CDB.
 const GROUP_6_BYTES: u8 = 0;
@@ -70,16 +70,20 @@ pub struct LbaStatus {
 
 impl LbaStatus {
     /// The operation whose result [`LbaStatus::answer`] takes.
-    pub fn operation(&self) -> BlockOp {
-        BlockOp::Extents { offset: self.offset, len: self.len }
+    pub fn operation(&self, lookahead: &Lookahead) -> BlockOp {
+        let len = if self.runs_max() == 1 { lookahead.limit(self.len) } else { self.len };
+        BlockOp::Extents { offset: self.offset, len }
+    }
+
+    fn runs_max(&self) -> usize {
+        (self.allocation.saturating_sub(8) as usize / 16).clamp(1, STATUS_RUNS_MAX)
     }
 
     /// The parameter data. A block that is partly data counts as mapped.
     pub fn answer(&self, extents: &[Extent]) -> Outcome {
         let mut body = vec![0; 4];
         let mut lba = self.offset / self.block_size;
-        let runs_max = (self.allocation.saturating_sub(8) as usize / 16).clamp(1, STATUS_RUNS_MAX);
-        for run in extents.chunk_by(|a, b| a.data == b.data).filter_map(<[Extent]>::last).take(runs_max) {
+        for run in extents.chunk_by(|a, b| a.data == b.data).filter_map(<[Extent]>::last).take(self.runs_max()) {
             let end = (run.offset + run.len).min(self.offset + self.len);
             let end = if run.data { end.div_ceil(self.block_size) } else { end / self.block_size };
             if end > lba {

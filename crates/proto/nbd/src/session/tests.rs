@@ -159,7 +159,7 @@ fn golden_export_name_of_an_old_client() {
     peer.send(&hex("25609513 0000 0000 1122334455667788 0000000000001000 00000004")).unwrap();
     let request = peer.request();
     assert_eq!(request.command, Command::Read { offset: 4096, len: 4 });
-    peer.session.finish(request.ticket, Ok(BlockReply::Data(vec![Buf::copy_from(b"abcd")])), &mut peer.output);
+    peer.session.finish(request.ticket, Ok(BlockReply::Data([Buf::copy_from(b"abcd")].into())), &mut peer.output);
     assert_eq!(peer.sent(), hex("67446698 00000000 1122334455667788 61626364"));
     peer.send(&hex("25609513 0000 0002 0000000000000000 0000000000000000 00000000")).unwrap();
     assert_eq!(peer.events, [Event::Disconnect]);
@@ -200,7 +200,7 @@ fn golden_go_with_structured_replies_and_block_status() {
     );
     peer.send(&hex("25609513 0000 0000 000000000000000a 0000000000000000 00000002")).unwrap();
     let request = peer.request();
-    peer.session.finish(request.ticket, Ok(BlockReply::Data(vec![Buf::copy_from(b"xy")])), &mut peer.output);
+    peer.session.finish(request.ticket, Ok(BlockReply::Data([Buf::copy_from(b"xy")].into())), &mut peer.output);
     assert_eq!(peer.sent(), hex("668e33ef 0001 0001 000000000000000a 0000000a 0000000000000000 7879"));
 }
 
@@ -478,7 +478,7 @@ fn requests_beyond_the_limits_wait_until_others_are_answered_and_sent() {
     assert_eq!((peer.events.len(), peer.session.in_flight_bytes()), (2, IN_FLIGHT_BYTES_MAX));
     let Event::Request(first) = peer.events.remove(0) else { panic!() };
     let data = vec![Buf::zeroed(PAYLOAD_MAX as usize)];
-    peer.session.finish(first.ticket, Ok(BlockReply::Data(data)), &mut peer.output);
+    peer.session.finish(first.ticket, Ok(BlockReply::Data(data.into())), &mut peer.output);
     peer.send(&[]).unwrap();
     assert_eq!(peer.events.len(), 1, "a reply that is not sent yet still counts");
     peer.sent();

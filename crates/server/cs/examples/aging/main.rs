@@ -42,7 +42,7 @@ fn write(block: u64, block_count: u32) -> StoreRequest {
         epoch: Epoch(1),
         sequence: Sequence(0),
         first_block,
-        checksums: vec![ZERO_BLOCK_CHECKSUM; block_count as usize],
+        checksums: vec![ZERO_BLOCK_CHECKSUM; block_count as usize].into(),
         data: Buf::zeroed(block_count as usize * BLOCK_SIZE),
         durable: false,
         copied: false,

@@ -8,6 +8,7 @@ use super::flush::FlushWaiter;
 use super::storage::{Pending, Storage};
 use super::volume::{Volume, Waiting};
 use crate::links::Caller;
+use cairn_env::Bufs;
 use cairn_env::{Buf, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
@@ -82,7 +83,7 @@ impl CsCore {
             return self.links.refuse(call.caller, DataStatus::NotFenced, 0, out);
         };
         if let Some((status, epoch)) = epoch_error(volume, request) {
-            return self.links.reply(call.caller, DataReply { epoch, ..DataReply::of(status) }, Vec::new(), out);
+            return self.links.reply(call.caller, DataReply { epoch, ..DataReply::of(status) }, Bufs::new(), out);
         }
         volume.touched = now.mono;
         if request.settled.0 > 0 {
@@ -232,7 +233,7 @@ impl CsCore {
             let checksums = if whole {
                 std::mem::take(&mut request.checksums)
             } else {
-                request.checksums[skipped..skipped + block_count as usize].to_vec()
+                request.checksums[skipped..skipped + block_count as usize].into()
             };
             StoreRequest::Write {
                 chunk,
@@ -416,7 +417,7 @@ impl CsCore {
                 }
                 if data.mapped.iter().all(|mapped| !mapped) {
                     reply.flags |= FLAG_ZERO;
-                    return self.links.reply(caller, reply, Vec::new(), out);
+                    return self.links.reply(caller, reply, Bufs::new(), out);
                 }
                 reply.checksums = data.checksums;
                 self.links.reply(caller, reply, data.data, out);
@@ -438,7 +439,7 @@ impl CsCore {
                         DataStatus::Corrupt,
                         u64::from(first),
                     );
-                    self.links.reply(caller, DataReply { flags: reply.flags | FLAG_ZERO, ..reply }, Vec::new(), out);
+                    self.links.reply(caller, DataReply { flags: reply.flags | FLAG_ZERO, ..reply }, Bufs::new(), out);
                 } else {
                     // The store sends a notice if the damage is new.
                     self.refuse_in(caller, volume, DataStatus::Corrupt, u64::from(first), out);
@@ -484,12 +485,12 @@ impl CsCore {
             labels: blocks.map(|block| self.storage.store().tail_latest(chunk, block).unwrap_or_default()).collect(),
             ..DataReply::of(DataStatus::Corrupt)
         };
-        self.links.reply(caller, reply, Vec::new(), out);
+        self.links.reply(caller, reply, Bufs::new(), out);
     }
 
     fn answer_ok(&mut self, caller: Caller, id: VolumeId, out: &mut Effects) {
         let reply = self.volumes.reply_of(self.storage.store(), &self.flushes, id, DataStatus::Ok, 0);
-        self.links.reply(caller, reply, Vec::new(), out);
+        self.links.reply(caller, reply, Bufs::new(), out);
     }
 
     pub(super) fn refuse_in(
@@ -501,7 +502,7 @@ impl CsCore {
         out: &mut Effects,
     ) {
         let reply = self.volumes.reply_of(self.storage.store(), &self.flushes, id, status, detail);
-        self.links.reply(caller, reply, Vec::new(), out);
+        self.links.reply(caller, reply, Bufs::new(), out);
     }
 }
 

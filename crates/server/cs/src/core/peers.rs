@@ -202,9 +202,7 @@ impl Peers {
         let peer = self.links.get_mut(&link).expect("the call was just noted");
         peer.tickets.insert(id, peer.window.take(now.mono, request.block_count as usize * BLOCK_SIZE));
         assert!(peer.tickets.len() <= LINK_WINDOW / 2, "{} reads of one source are unanswered", peer.tickets.len());
-        let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_HEADER_SIZE);
-        request.encode(&mut prefix);
-        out.send(link, FrameKind::Data, id, prefix);
+        out.send(link, FrameKind::Data, id, request.encode().into_vec());
     }
 
     /// Pings the links that owe answers, and opens second connections beside those that are stuck.
@@ -349,6 +347,6 @@ pub(super) fn repair_read(volume: VolumeId, chunk: ChunkId, version: ChunkVersio
         settled: Sequence(0),
         first_block: blocks.0,
         block_count: blocks.1,
-        checksums: Vec::new(),
+        checksums: Default::default(),
     }
 }

@@ -100,7 +100,9 @@ async fn wait<T>(mut ready: impl FnMut() -> Option<T>) -> T {
 }
 
 async fn ask(other: &Reactor<Other>, id: u64, kind: FrameKind, prefix: Vec<u8>, payload: Buf) -> Frame {
-    other.with(|_, _, out| out.net.push(NetEffect::Send { link: LINK, kind, id, prefix, payload: vec![payload] }));
+    other.with(|_, _, out| {
+        out.net.push(NetEffect::Send { link: LINK, kind, id, prefix: prefix.into(), payload: vec![payload].into() })
+    });
     wait(|| other.with(|other, _, _| other.frames.remove(&id))).await
 }
 
@@ -111,9 +113,8 @@ async fn call(other: &Reactor<Other>, id: u64, request: CsRequest) -> CsReply {
 }
 
 async fn data(other: &Reactor<Other>, id: u64, request: &DataRequest, payload: Buf) -> (DataReply, Buf) {
-    let mut prefix = Vec::new();
-    request.encode(&mut prefix);
-    let frame = ask(other, id, FrameKind::Data, prefix, payload).await;
+    let prefix = request.encode();
+    let frame = ask(other, id, FrameKind::Data, prefix.into_vec(), payload).await;
     (DataReply::decode(&frame.prefix, frame.payload.len()).unwrap(), frame.payload)
 }
 

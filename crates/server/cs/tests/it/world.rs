@@ -114,7 +114,7 @@ pub struct World {
 }
 
 fn frame(kind: FrameKind, id: u64, prefix: Vec<u8>, payload: Buf) -> Frame {
-    Frame { kind, id, prefix, payload }
+    Frame { kind, id, prefix: prefix.into(), payload }
 }
 
 impl World {
@@ -320,7 +320,7 @@ impl World {
                 NetEffect::Send { link, kind, id, prefix, payload } => {
                     let mut bytes = Vec::new();
                     payload.iter().for_each(|piece| bytes.extend_from_slice(piece));
-                    let frame = frame(kind, id, prefix, Buf::copy_from(&bytes));
+                    let frame = frame(kind, id, prefix.into_vec(), Buf::copy_from(&bytes));
                     self.post(End::Node(node, link), frame);
                 }
             }
@@ -666,9 +666,8 @@ impl World {
     }
 
     pub fn post_data(&mut self, client: usize, request: &DataRequest, payload: Buf) -> u64 {
-        let mut prefix = Vec::new();
-        request.encode(&mut prefix);
-        self.post_raw(client, FrameKind::Data, prefix, payload)
+        let prefix = request.encode();
+        self.post_raw(client, FrameKind::Data, prefix.into_vec(), payload)
     }
 
     /// Sends a request and lets the world run until the answer is there.
@@ -763,7 +762,7 @@ pub fn op(op: DataOp, version: u64, epoch: u64, sequence: u64, first_block: u32)
         settled: Sequence(0),
         first_block,
         block_count: u32::from(matches!(op, DataOp::Read | DataOp::Write | DataOp::Unmap)),
-        checksums: Vec::new(),
+        checksums: Default::default(),
     }
 }
 

@@ -72,7 +72,7 @@ fn fill(stack: &mut Stack) {
             epoch: cairn_types::Epoch(1),
             sequence: cairn_types::Sequence(0),
             first_block,
-            checksums: vec![cairn_store::ZERO_BLOCK_CHECKSUM; 32],
+            checksums: vec![cairn_store::ZERO_BLOCK_CHECKSUM; 32].into(),
             data: cairn_env::Buf::zeroed(32 * 4096),
             durable: false,
             copied: false,

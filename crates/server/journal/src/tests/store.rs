@@ -81,7 +81,7 @@ impl Stack {
             epoch: Epoch(1),
             sequence: Sequence(self.sequence),
             first_block: block,
-            checksums: vec![crc64(&data)],
+            checksums: vec![crc64(&data)].into(),
             data,
             durable: true,
             copied: false,

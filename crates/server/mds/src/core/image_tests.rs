@@ -184,7 +184,8 @@ fn who_is_elected_while_it_receives_a_state_gives_that_up_and_answers() {
     let members = Members { voters: [(MdsId(1), 101)].into(), ..Members::default() };
     let conf_state = crate::checkpoint::encode_members(&members);
     let piece = ImagePiece { index: 100, term: 1, piece: 0, conf_state, pairs: Vec::new(), last: false };
-    let frame = Frame { kind: FrameKind::Image, id: 0, prefix: cairn_wire::encode(&piece), payload: Buf::default() };
+    let frame =
+        Frame { kind: FrameKind::Image, id: 0, prefix: cairn_wire::encode(&piece).into(), payload: Buf::default() };
     lone.step(Event::Net(NetEvent::Frame { link: sender, frame }));
     assert!(lone.core.images.installing());
     lone.run(5_000);

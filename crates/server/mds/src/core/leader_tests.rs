@@ -118,7 +118,7 @@ impl Lone {
             let call = Call { session, sequence: self.next, acknowledged: self.next - 1, wall_ns: 0, request };
             let kind = FrameKind::MdsCall;
             let prefix = cairn_wire::encode(&call);
-            let frame = Frame { kind, id: self.next, prefix, payload: Buf::default() };
+            let frame = Frame { kind, id: self.next, prefix: prefix.into(), payload: Buf::default() };
             events.push(Event::Net(NetEvent::Frame { link, frame }));
         }
         self.turn(events);
@@ -417,7 +417,10 @@ fn a_link_to_another_server_that_is_closed_here_is_opened_anew() {
     let answer: Result<MdsReply, MdsError> = Err(MdsError::Unavailable("nobody asked".to_owned()));
     let kind = FrameKind::MdsReply;
     let prefix = cairn_wire::encode(&answer);
-    lone.step(Event::Net(NetEvent::Frame { link, frame: Frame { kind, id: 0, prefix, payload: Buf::default() } }));
+    lone.step(Event::Net(NetEvent::Frame {
+        link,
+        frame: Frame { kind, id: 0, prefix: prefix.into(), payload: Buf::default() },
+    }));
     assert_eq!(lone.core.group.link(mds), None);
     let after = opened(&mut lone);
     assert!(after.len() == 1 && after != before, "{after:?}");
@@ -475,7 +478,7 @@ fn a_leader_tells_another_server_that_it_was_removed_only_when_a_majority_confir
     let speak = |lone: &mut Lone, mds: MdsId| {
         let link = LinkId(LinkId::ACCEPTED | (100 + mds.0));
         lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
-        let frame = Frame { kind: FrameKind::Raft, id: 0, prefix: vec![0; 112], payload: Buf::default() };
+        let frame = Frame { kind: FrameKind::Raft, id: 0, prefix: vec![0; 112].into(), payload: Buf::default() };
         lone.step(Event::Net(NetEvent::Frame { link, frame }));
         link
     };

@@ -147,7 +147,7 @@ impl Relays {
 }
 
 fn forward(link: LinkId, frame: Frame, effects: &mut Effects) {
-    effects.send(link, frame.kind, frame.id, frame.prefix);
+    effects.send(link, frame.kind, frame.id, frame.prefix.into_vec());
 }
 
 impl MdsCore {

@@ -9,7 +9,7 @@ use crate::api::{LEAF_WORK_DIVISOR, Notice, REQUEST_BLOCKS_MAX, StoreOutput, Sto
 use crate::chunks::{ChunkTable, NOT_CACHED};
 use crate::engine::{Engine, Io, Waiter};
 use crate::layout::{LEAF_BLOCKS, SLOT, SLOT_U64};
-use crate::leaf::Entry;
+use crate::leaf::CopiedEntries;
 use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{Rng, planted};
@@ -147,7 +147,7 @@ impl Engine {
         let reference = owner.open().leaves[number as usize];
         let block_count = (owner.info.block_count - first).min(LEAF_BLOCKS) as usize;
         assert_ne!(reference.cached, NOT_CACHED, "the leaf is pinned");
-        let mut entries: Vec<Entry> = Vec::with_capacity(block_count);
+        let mut entries = CopiedEntries::with_capacity(block_count);
         state.cache.get(reference.cached).leaf.copy_to(0, block_count, &mut entries);
         state.cache.unpin(reference.cached);
         let is_counting = scrub.regions_read == 0;

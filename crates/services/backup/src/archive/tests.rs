@@ -3,6 +3,7 @@
 mod fixture;
 mod model;
 mod partial;
+mod scattered;
 
 use super::catalogue::{Catalogue, Scan};
 use super::verify;
@@ -204,7 +205,7 @@ fn the_deletion_of_a_backup_frees_what_only_it_needs_and_harms_no_other() {
 #[test]
 fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file() {
     with_target(async |target| {
-        let mut input = Input::directory();
+        let mut input = Input { is_unshared: true, ..Input::directory() };
         let mut sparse = file(Vec::new());
         sparse.runs = Vec::from_iter((0..4).map(|index| (index * 5 * MIB as u64, noise(index, 4096))));
         sparse.size = 20 * MIB as u64;

@@ -12,9 +12,12 @@ const SPARSE_RATIO: usize = 8;
 const SEGMENTS_PER_PAGE: u64 = PAGE_SPAN / SEGMENT_SIZE;
 const PAGE_ENTRY_WORDS: usize = 12;
 const ROOT_ENTRY_WORDS: usize = 5;
+/// The bits of an entry's first word that hold the segment, and then each number of a [`Share`].
+const SEGMENT_BITS: u32 = 44;
+const SHARE_BITS: u32 = 10;
 
 /// Names an object of the same volume, and says what it must contain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reference {
     /// The time of the backup that wrote it.
     pub time_ns: Timestamp,
@@ -32,6 +35,30 @@ pub(crate) struct Part {
     pub stored: Blocks,
     /// Those of them that belong to this backup.
     pub live: Blocks,
+    /// Set if the object has the blocks of other segments too.
+    pub share: Option<Share>,
+}
+
+/// Where the blocks of a part are in an object that several segments of a page share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Share {
+    /// The blocks before them.
+    pub first: usize,
+    /// All blocks of the object.
+    pub total: usize,
+}
+
+impl Share {
+    pub const TOTAL_MAX: usize = 256;
+
+    fn encode(self) -> u64 {
+        (self.total << SHARE_BITS | self.first) as u64
+    }
+
+    fn decode(bits: u64) -> Option<Self> {
+        let bits = bits as usize;
+        (bits != 0).then_some(Self { first: bits % (1 << SHARE_BITS), total: bits >> SHARE_BITS })
+    }
 }
 
 /// How a segment differs from the base.
@@ -39,14 +66,17 @@ pub(crate) struct Part {
 pub(crate) struct Change {
     pub written: Blocks,
     pub zeroed: Blocks,
+    /// Blocks that have not changed, and are sent again so that their object can go.
+    pub moved: Blocks,
 }
 
 impl Change {
     /// Takes the changed blocks out of the parts of a segment, and returns the blocks to send.
     pub fn apply(self, parts: &mut Vec<Part>) -> Blocks {
-        let mut send = self.written;
+        let mut send = self.written.union(self.moved);
+        let replaced = send.union(self.zeroed);
         parts.retain_mut(|part| {
-            part.live = part.live.without(self.written.union(self.zeroed));
+            part.live = part.live.without(replaced);
             let is_kept = part.live.count() * SPARSE_RATIO > part.stored.count();
             if !is_kept {
                 send = send.union(part.live);
@@ -72,10 +102,31 @@ impl Page {
         self.0.values().flatten()
     }
 
+    /// Adds to `changes` the blocks of the shared objects that they would leave nearly dead.
+    pub(crate) fn move_sparse(&self, changes: &mut BTreeMap<u64, Change>) {
+        let mut objects = BTreeMap::<(Reference, usize), Vec<(u64, Blocks)>>::new();
+        for (segment, parts) in &self.0 {
+            let change = changes.get(segment).copied().unwrap_or_default();
+            for (part, share) in parts.iter().filter_map(|part| Some((part, part.share?))) {
+                let live = part.live.without(change.written.union(change.zeroed));
+                objects.entry((part.object, share.total)).or_default().push((*segment, live));
+            }
+        }
+        for ((_, total), parts) in objects {
+            if parts.iter().map(|(_, live)| live.count()).sum::<usize>() * SPARSE_RATIO <= total {
+                for (segment, live) in parts {
+                    let change = changes.entry(segment).or_default();
+                    change.moved = change.moved.union(live);
+                }
+            }
+        }
+    }
+
     /// Its bytes, before compression.
     pub fn encode(&self) -> Vec<u8> {
-        let entry = |segment: u64, Part { object, stored, live }: &Part| {
-            [[segment, object.time_ns.as_nanos(), object.number, object.checksum], stored.0, live.0].concat()
+        let entry = |segment: u64, Part { object, stored, live, share }: &Part| {
+            let place = segment | share.map_or(0, Share::encode) << SEGMENT_BITS;
+            [[place, object.time_ns.as_nanos(), object.number, object.checksum], stored.0, live.0].concat()
         };
         to_bytes(self.0.iter().flat_map(|(segment, parts)| parts.iter().flat_map(move |part| entry(*segment, part))))
     }
@@ -83,19 +134,23 @@ impl Page {
     /// Reads the page with this number.
     pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
         let mut page = Self::default();
-        for [segment, time, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
+        for [place, time, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
+            let segment = place % (1 << SEGMENT_BITS);
+            let share = Share::decode(place >> SEGMENT_BITS);
             let stored = Blocks(*maps.first_chunk()?);
             let live = Blocks(*maps.last_chunk()?);
             let parts = page.0.entry(segment).or_default();
             let is_sound = segment / SEGMENTS_PER_PAGE == number
                 && parts.len() < PARTS_MAX
                 && live.without(stored).is_empty()
+                && share.is_none_or(|it| it.first + stored.count() <= it.total && it.total <= Share::TOTAL_MAX)
                 && parts.iter().all(|other| live.without(other.live) == live);
             is_sound.then_some(())?;
             parts.push(Part {
                 object: Reference { time_ns: Timestamp::from_nanos(time), number: object, checksum },
                 stored,
                 live,
+                share,
             });
         }
         Some(page)
@@ -171,7 +226,7 @@ mod tests {
             if !send.is_empty() {
                 let object = Reference { time_ns: Timestamp::EPOCH, number: objects.len() as u64, checksum: 0 };
                 objects.push(Vec::from_iter(send.runs().flatten().map(|block| model[block])));
-                parts.push(Part { object, stored: send, live: send });
+                parts.push(Part { object, stored: send, live: send, share: None });
             }
             let mut restored = [None; 256];
             for (part, block) in parts.iter().flat_map(|part| part.live.runs().flatten().map(move |it| (part, it))) {
@@ -191,6 +246,7 @@ mod tests {
             object: Reference { time_ns: Timestamp::from_nanos(1), number: 2, checksum: 3 },
             stored: blocks,
             live: blocks,
+            share: None,
         };
         let bytes = |parts: &[Part]| Page([(5, parts.to_vec())].into()).encode();
         assert!(Page::decode(0, &bytes(&[part])).is_some());
@@ -198,5 +254,8 @@ mod tests {
         assert_eq!(Page::decode(0, &bytes(&[part])[1..]), None);
         assert_eq!(Page::decode(0, &bytes(&[part, part])), None);
         assert_eq!(Page::decode(0, &bytes(&[Part { live: Blocks([7, 0, 0, 0]), ..part }])), None);
+        let is_read =
+            |first, total| Page::decode(0, &bytes(&[Part { share: Some(Share { first, total }), ..part }])).is_some();
+        assert_eq!([is_read(254, 256), is_read(255, 256), is_read(0, 257)], [true, false, false]);
     }
 }

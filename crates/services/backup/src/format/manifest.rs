@@ -16,6 +16,8 @@ pub(crate) const VERSION: u32 = 1;
 const ARCHIVE_VERSION: u32 = 2;
 /// The version of those that have left something out. An earlier release must not take them for whole ones.
 const PARTIAL_VERSION: u32 = 3;
+/// The version of any backup in whose index segments may share an object.
+pub(crate) const SHARING_VERSION: u32 = 4;
 const SUFFIX: &str = ".manifest";
 const PROTECTION_SUFFIX: &str = ".protected";
 const CLUSTER_DIGITS: usize = 32;
@@ -280,12 +282,12 @@ impl Manifest {
         };
         let damaged = |error| DecodeError(format!("is damaged: {error}"));
         let manifest: Self = match serde_json::from_str::<Versioned>(line).map_err(damaged)?.version {
-            VERSION | ARCHIVE_VERSION | PARTIAL_VERSION => serde_json::from_str(line).map_err(damaged)?,
+            VERSION..=SHARING_VERSION => serde_json::from_str(line).map_err(damaged)?,
             other => return Err(DecodeError(format!("has format version {other}; upgrade Cairn to read it"))),
         };
         let kind = manifest.id.series.kind;
         let version = manifest.archive.as_ref().map_or(kind.version(), ArchiveRecord::version);
-        if manifest.version != version || manifest.archive.is_none() != kind.is_volume() {
+        if ![version, SHARING_VERSION].contains(&manifest.version) || manifest.archive.is_none() != kind.is_volume() {
             return Err(DecodeError(format!("is damaged: it is not that of a {}", kind.name())));
         }
         Ok(manifest)

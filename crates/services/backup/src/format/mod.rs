@@ -14,11 +14,11 @@ pub(crate) use blocks::Blocks;
 pub use bundle::Bundle;
 pub use catalogue::{CataloguePage, Content, RowRef};
 pub(crate) use catalogue::{Row, Value};
-pub(crate) use index::{Change, Part};
+pub(crate) use index::{Change, Part, Share};
 pub use index::{Page, Reference, Root};
 pub use manifest::Manifest;
 pub(crate) use manifest::{ArchiveRecord, BackupId, SHOWN_DIGITS, Series, SnapshotRecord, SourceKind};
-pub(crate) use manifest::{VERSION, VolumeSettings};
+pub(crate) use manifest::{SHARING_VERSION, VERSION, VolumeSettings};
 pub use rows::{Entry, Node, version_key, version_of};
 
 /// Bytes of a volume whose blocks go into one object.

@@ -1,53 +1,25 @@
 //! A backup as a read-only block device.
 
 use super::OpenBackup;
+use crate::cache::Cache;
 use crate::contents::Content;
 use crate::format::{PAGE_SPAN, Page, SEGMENT_SIZE};
 use crate::storage::REQUESTS_MAX;
 use crate::{Error, Result};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 
 /// Pages and segments that are kept, of about 1 MiB each.
 const PAGES_MAX: usize = 16;
 const SEGMENTS_MAX: usize = 64;
 
-/// The values that were used last. Concurrent readers of one value share its load.
-struct Cache<T> {
-    entries: RefCell<VecDeque<(u64, Slot<T>)>>,
-    count_max: usize,
-}
-
-type Slot<T> = Rc<OnceCell<Rc<T>>>;
-
-impl<T> Cache<T> {
-    fn new(count_max: usize) -> Self {
-        Self { entries: RefCell::default(), count_max }
-    }
-
-    fn slot(&self, number: u64) -> Slot<T> {
-        let mut entries = self.entries.borrow_mut();
-        let known = entries.iter().position(|it| it.0 == number).and_then(|index| entries.remove(index));
-        let slot = known.map(|it| it.1).unwrap_or_default();
-        entries.push_front((number, Rc::clone(&slot)));
-        entries.truncate(self.count_max);
-        slot
-    }
-
-    async fn get(&self, number: u64, load: impl Future<Output = Result<T>>) -> Result<Rc<T>> {
-        self.slot(number).get_or_try_init(|| async { load.await.map(Rc::new) }).await.cloned()
-    }
-}
-
 struct Shared {
     backup: OpenBackup,
-    pages: Cache<Page>,
-    segments: Cache<Content>,
+    pages: Cache<u64, Page>,
+    segments: Cache<u64, Content>,
     requests: Semaphore,
 }
 
@@ -106,7 +78,7 @@ impl Shared {
                 }
             }
         }
-        Ok(BlockReply::Data(vec![Buf::copy_from(&bytes)]))
+        Ok(BlockReply::Data([Buf::copy_from(&bytes)].into()))
     }
 
     /// Answers by whole segments, and up to the end of the first page.

@@ -1,4 +1,4 @@
-//! Reads the fixture of format version 1, whole and with an object missing.
+//! Reads the fixtures of volumes, whole and with an object missing.
 
 use super::*;
 use crate::presence;
@@ -64,6 +64,24 @@ fn a_backup_is_extracted_and_served_without_a_cluster() {
         );
         assert!(matches!(run(&device, BlockOp::Discard { offset: 0, len: 1 }).await, Err(BlockError::ReadOnly)));
     });
+}
+
+#[test]
+fn the_shared_objects_in_the_fixture_of_version_4_are_extracted() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures/backup-target-4");
+    let target = BackupTarget { url: fixture.canonicalize().unwrap().display().to_string(), ..BackupTarget::default() };
+    let scratch = tempfile::tempdir().unwrap();
+    let extracted = cairn_env_real::block_on_local(async {
+        let backup = OpenBackup::open(&target, "db@two", &Filter::default(), &KeyMaterial::default()).await.unwrap();
+        extract(&backup, scratch.path(), false).await.unwrap()
+    });
+    let mut expected = vec![0; 4 * MIB];
+    for (offset, size, byte) in
+        [(0, 8192, 1), (MIB + 4096, 4096, 2), (3 * MIB, 4096, 3), (4096, 4096, 4), (2 * MIB, 4096, 5)]
+    {
+        expected[offset..offset + size].fill(byte);
+    }
+    assert!(extracted.unwrap() == (expected, Holes::default()));
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl BlockDevice for Memory {
                 for (block, within, part) in pieces(offset, len.into()) {
                     blocks.get(&block).iter().for_each(|it| bytes[part.clone()].copy_from_slice(&it[within.clone()]));
                 }
-                return done(Ok(BlockReply::Data(vec![Buf::copy_from(&bytes)])));
+                return done(Ok(BlockReply::Data([Buf::copy_from(&bytes)].into())));
             }
             BlockOp::Write { offset, data, .. } => {
                 for (block, within, part) in pieces(offset, data.len() as u64) {

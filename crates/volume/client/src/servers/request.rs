@@ -1,18 +1,19 @@
 //! Requests to chunk servers, and who waits for them.
 
 use super::lag::ReplicaTimings;
-use cairn_env::Buf;
+use cairn_env::{Buf, Bufs};
 use cairn_types::{BLOCK_SIZE, Epoch, VolumeId};
-use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::data::{DATA_HEADER_SIZE, DataOp, DataReply, DataRequest};
+use cairn_wire::data::{DataOp, DataReply, DataRequest};
 use cairn_wire::pass::Claim;
+use cairn_wire::{FrameKind, Prefix};
+use std::rc::Rc;
 
 /// An encoded request, shared by all replicas that it goes to.
 pub(crate) struct Packet {
     pub kind: FrameKind,
-    pub prefix: Vec<u8>,
-    pub payload: Vec<Buf>,
+    pub prefix: Prefix,
+    pub payload: Bufs,
     /// Bytes of data that the answer may have.
     pub reply_size: usize,
     pub timings: ReplicaTimings,
@@ -24,17 +25,16 @@ impl Packet {
     pub(crate) fn call(request: &CsRequest) -> Self {
         Self {
             kind: FrameKind::CsCall,
-            prefix: cairn_wire::encode(request),
-            payload: Vec::new(),
+            prefix: cairn_wire::encode(request).into(),
+            payload: Bufs::new(),
             reply_size: 0,
             claim: Claim::of_call(request),
             timings: ReplicaTimings::default(),
         }
     }
 
-    pub(crate) fn data(request: &DataRequest, payload: Vec<Buf>) -> Self {
-        let mut prefix = Vec::with_capacity(DATA_HEADER_SIZE + 8 * request.checksums.len());
-        request.encode(&mut prefix);
+    pub(crate) fn data(request: &DataRequest, payload: Bufs) -> Self {
+        let prefix = request.encode();
         let reply_size = if request.op == DataOp::Read { request.block_count as usize * BLOCK_SIZE } else { 0 };
         let claim = Some(Claim::of_data(request));
         Self { kind: FrameKind::Data, prefix, payload, reply_size, claim, timings: ReplicaTimings::default() }
@@ -49,6 +49,29 @@ impl Packet {
 
     pub(super) fn payload_size(&self) -> usize {
         self.payload.iter().map(|piece| piece.len()).sum()
+    }
+}
+
+/// The allocations of finished packets, for the next ones.
+#[derive(Default)]
+pub(crate) struct SparePackets(Vec<Rc<Packet>>);
+
+impl SparePackets {
+    const COUNT_MAX: usize = 256;
+
+    pub(crate) fn share(&mut self, packet: Packet) -> Rc<Packet> {
+        let Some(mut spare) = self.0.pop() else { return Rc::new(packet) };
+        *Rc::get_mut(&mut spare).expect("a spare packet has no other owner") = packet;
+        spare
+    }
+
+    pub(crate) fn keep(&mut self, mut packet: Rc<Packet>) {
+        if let Some(finished) = Rc::get_mut(&mut packet).filter(|it| it.kind == FrameKind::Data)
+            && self.0.len() < Self::COUNT_MAX
+        {
+            finished.payload.clear();
+            self.0.push(packet);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Arithmetic on ranges and buffers of blocks, without any state.
 
 use cairn_env::block::Extent;
-use cairn_env::{Buf, BufMut};
+use cairn_env::{Buf, BufMut, Bufs};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
 
 /// The blocks `first..end` that cover a byte range.
@@ -34,17 +34,17 @@ pub(super) fn split_at_chunks(
     })
 }
 
-/// Takes whole blocks from the front of a list of buffers.
-pub(super) fn take_blocks(pieces: &mut std::collections::VecDeque<Buf>, count: u32) -> Vec<Buf> {
+/// Takes whole blocks from the front of a list of buffers, which is `reversed`.
+pub(super) fn take_blocks(reversed: &mut Bufs, count: u32) -> Bufs {
     let mut wanted = count as usize * BLOCK_SIZE;
-    let mut taken = Vec::with_capacity(1);
+    let mut taken = Bufs::new();
     while wanted > 0 {
-        let piece = pieces.pop_front().expect("the pieces cover the range");
+        let piece = reversed.pop().expect("the pieces cover the range");
         if piece.len() <= wanted {
             wanted -= piece.len();
             taken.push(piece);
         } else {
-            pieces.push_front(piece.slice(wanted, piece.len() - wanted));
+            reversed.push(piece.slice(wanted, piece.len() - wanted));
             taken.push(piece.slice(0, wanted));
             wanted = 0;
         }
@@ -61,19 +61,19 @@ pub(super) fn gather(pieces: &[Option<Buf>]) -> Vec<u8> {
 
 /// The whole blocks to write for an unaligned range: partial blocks at the ends merged with what was read, the middle
 /// as is.
-pub(super) fn merge_edges(offset: u64, data: &Buf, edges: &[Option<Buf>]) -> Vec<Buf> {
+pub(super) fn merge_edges(offset: u64, data: &Buf, edges: &[Option<Buf>]) -> Bufs {
     let start = (offset % BLOCK_SIZE_U64) as usize;
     let tail = (start + data.len()) % BLOCK_SIZE;
     if start == 0 && tail == 0 {
-        return vec![data.clone()];
+        return Bufs::from([data.clone()]);
     }
     let edge = |at: usize| BufMut::copy_from(edges[at].as_ref().expect("every piece was read"));
     if start + data.len() <= BLOCK_SIZE {
         let mut block = edge(0);
         block[start..start + data.len()].copy_from_slice(data);
-        return vec![block.freeze()];
+        return Bufs::from([block.freeze()]);
     }
-    let mut blocks = Vec::with_capacity(3);
+    let mut blocks = Bufs::with_capacity(3);
     let mut at = 0;
     if start > 0 {
         let mut block = edge(0);

@@ -52,7 +52,7 @@ impl Volume {
         waiting.extend(&asked);
         // The servers share one packet, so that their latencies are compared.
         let request = self.settlement.volume_request(&self.lease, &self.servers, &self.tracker, DataOp::Flush);
-        let packet = Rc::new(Packet::data(&request, Vec::new()));
+        let packet = Rc::new(Packet::data(&request, Default::default()));
         for slot in asked {
             let owner = Owner { volume: self.lease.key(), slot, ask: Ask::Flush { op: id } };
             let server = self.servers.server_mut(slot);

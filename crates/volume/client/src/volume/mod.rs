@@ -66,6 +66,7 @@ pub(crate) enum VolumeCall {
     AllocateReserved { index: u64 },
     Failed { slot: u16, index: Option<u64> },
     Full { index: u64 },
+    FindToDrop { op: u64, first: u64, count: u64 },
     Drop { op: u64, first: u64, count: u64 },
     DropUncreated { index: u64 },
     Refill { index: u64 },
@@ -162,6 +163,7 @@ impl Volume {
             VolumeCall::AllocateReserved { index } => self.end_allocation(ctx, vec![index], result),
             VolumeCall::Failed { slot, index } => self.on_failed(ctx, slot, index, result),
             VolumeCall::Full { index } => self.writer().on_relocated(ctx, index, result).run(self, ctx),
+            VolumeCall::FindToDrop { op, first, count } => self.on_found_to_drop(ctx, op, first, count, result),
             VolumeCall::Drop { op, first, count } => self.on_dropped(ctx, op, first, count, result),
             VolumeCall::DropUncreated { index } => {
                 self.chunks.on_uncreated_dropped(ctx, &self.lease, index, result).run(self, ctx)
@@ -259,11 +261,13 @@ impl Volume {
             }
         }
         self.allocator.send_allocations(ctx, &self.lease);
-        let unsettled = self.tracker.load().0 > 0
-            || self.settlement.has_marks_to_send(&self.servers, &self.tracker)
-            || !self.throttle.is_empty();
-        let failed = self.servers.iter().any(|server| server.fail_again);
-        if !self.ticking && (failed || (unsettled && self.lease.is_open())) {
+        let is_unsettled = || {
+            self.tracker.load().0 > 0
+                || !self.throttle.is_empty()
+                || self.settlement.has_marks_to_send(&self.servers, &self.tracker)
+        };
+        let has_failed = || self.servers.iter().any(|server| server.fail_again);
+        if !self.ticking && (has_failed() || (self.lease.is_open() && is_unsettled())) {
             self.ticking = true;
             ctx.io.timers.after(ctx.io.now, TICK, Timer::Volume(self.lease.key()));
         }

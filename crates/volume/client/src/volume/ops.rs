@@ -3,19 +3,19 @@
 //! An operation has at most two stages. *Reading* fetches the partial blocks of an unaligned write, the old data of a
 //! compare-and-write, or the source of a copy. *Acting* does the rest. The range lock covers both, so they are atomic.
 
-use super::Volume;
 use super::blocks::{
     ChunkSpan, clip_extents, cover, gather, merge_edges, partial_blocks, split_at_chunks, split_zero_runs, take_blocks,
 };
 use super::state::operations::{Done, IfLost, Kind, Stage};
 use super::state::part::{Body, Part, ReadPart, WritePart};
+use super::{Volume, VolumeCall};
 use crate::core::Completion;
 use crate::io::Ctx;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, BlockResult};
-use cairn_env::{Buf, BufMut};
+use cairn_env::{Buf, BufMut, Bufs};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve};
 use cairn_wire::data::DATA_BLOCKS_MAX;
-use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 
 /// The chunks that an extents query examines in one round. It ends early once it has found data.
 pub(super) const EXTENT_CHUNKS: usize = 32;
@@ -106,10 +106,10 @@ impl Volume {
         }
     }
 
-    fn add_writes(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, pieces: Vec<Buf>, fua: bool) {
+    fn add_writes(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, mut pieces: Bufs, fua: bool) {
         let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
         assert!(bytes.is_multiple_of(BLOCK_SIZE), "whole blocks are written");
-        let mut pieces: std::collections::VecDeque<Buf> = pieces.into();
+        pieces.reverse();
         for span in
             split_at_chunks(self.lease.chunk_blocks(), first, first + (bytes / BLOCK_SIZE) as u64, DATA_BLOCKS_MAX)
         {
@@ -127,11 +127,38 @@ impl Volume {
         let mut rest = vec![(first, end)];
         if whole_first < whole_end {
             rest = vec![(first, whole_first * self.lease.chunk_blocks()), (whole_end * self.lease.chunk_blocks(), end)];
-            self.ops.drop_chunks(ctx, &self.lease, id, whole_first, whole_end - whole_first);
+            self.drop_any_chunks(ctx, id, whole_first, whole_end - whole_first);
         }
         for (first, end) in rest {
             self.unmap_at_replicas(ctx, id, first, end, fua);
         }
+    }
+
+    /// A drop is a commit, and `mkfs` or `fstrim` discard terabytes that have no chunk. So a lookup comes first.
+    fn drop_any_chunks(&mut self, ctx: &mut Ctx<'_>, op: u64, first: u64, count: u64) {
+        if self.chunks.has_any(first, first + count) {
+            return self.ops.drop_chunks(ctx, &self.lease, op, first, count);
+        }
+        self.ops.get_mut(&op).expect("the caller holds it").left += 1;
+        let request = MdsRequest::ChunkMap { volume: self.lease.id(), index: first, limit: 1 };
+        ctx.call(request, self.lease.waiter(VolumeCall::FindToDrop { op, first, count }));
+    }
+
+    pub(super) fn on_found_to_drop(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        op: u64,
+        first: u64,
+        count: u64,
+        result: Result<MdsReply, MdsError>,
+    ) {
+        let is_empty = matches!(result, Ok(MdsReply::Chunks(next)) if next.iter().all(|it| it.index >= first + count));
+        // A lookup does not check the epoch, so a lease in doubt needs the drop.
+        let is_done = is_empty && ctx.session.is_fresh(ctx.io.now);
+        if !is_done && self.ops.contains_key(&op) {
+            self.ops.drop_chunks(ctx, &self.lease, op, first, count);
+        }
+        self.finish_pending(ctx, op, None);
     }
 
     fn unmap_at_replicas(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, end: u64, fua: bool) {
@@ -232,14 +259,14 @@ impl Volume {
                     return;
                 }
                 held[range].copy_from_slice(&data);
-                self.add_writes(ctx, id, offset / BLOCK_SIZE_U64, vec![Buf::copy_from(&held)], fua);
+                self.add_writes(ctx, id, offset / BLOCK_SIZE_U64, [Buf::copy_from(&held)].into(), fua);
             }
             Kind::Copy { block, zeros_as_holes: true, .. } => {
                 let block = *block;
                 let blocks: Vec<Buf> = pieces.into_iter().map(|piece| piece.expect("every piece was read")).collect();
                 for (first, count, data) in split_zero_runs(block, &blocks) {
                     match data {
-                        Some(data) => self.add_writes(ctx, id, first, data, false),
+                        Some(data) => self.add_writes(ctx, id, first, data.into(), false),
                         None => self.unmap_at_replicas(ctx, id, first, first + count, false),
                     }
                 }
@@ -286,7 +313,7 @@ impl Volume {
                 // Zeroing must not need free space, and a hole reads the same.
                 self.add_unmaps(ctx, id, block, block + 1, fua);
             } else {
-                self.add_writes(ctx, id, block, vec![bytes], fua);
+                self.add_writes(ctx, id, block, [bytes].into(), fua);
             }
         }
         if whole_first < whole_end {
@@ -301,7 +328,7 @@ impl Volume {
             Kind::Read { offset, len } => {
                 let mut skip = (*offset % BLOCK_SIZE_U64) as usize;
                 let mut left = *len as usize;
-                let mut data = Vec::with_capacity(op.pieces.len());
+                let mut data = Bufs::with_capacity(op.pieces.len());
                 for piece in op.pieces.drain(..) {
                     let piece = piece.expect("every piece was read");
                     let take = (piece.len() - skip).min(left);

@@ -219,7 +219,7 @@ impl Reader<'_> {
             settled: Sequence(self.settlement.mark_for(self.servers, self.tracker, [slot])),
             first_block: first,
             block_count: count,
-            checksums: Vec::new(),
+            checksums: Default::default(),
         };
         self.servers.send_data(ctx, self.lease, slot, &request, Ask::Read { part: id });
         let chosen = self.servers.server(slot).number;

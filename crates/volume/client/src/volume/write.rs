@@ -7,7 +7,7 @@ use super::state::allocator::Allocator;
 use super::state::chunk::Entry;
 use super::state::chunk_cache::ChunkCache;
 use super::state::lease::Lease;
-use super::state::part::{Body, Delivery, Part, Target};
+use super::state::part::{Body, Delivery, Part, Target, Targets};
 use super::state::parts::Parts;
 use super::state::server_slots::{Fence, ServerSlots};
 use super::state::settlement::Settlement;
@@ -17,7 +17,6 @@ use crate::servers::{Ask, Owner, Packet};
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Sequence};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, reserve_flags};
-use std::rc::Rc;
 
 const HEADER_BLOCK: u64 = cairn_wire::mds::layers::LAYER_HEADER_OFFSET / cairn_types::BLOCK_SIZE_U64;
 
@@ -113,7 +112,7 @@ impl Volume {
             self.chunks.refresh(ctx, &self.lease, index);
         }
         let Some(entry) = &self.chunks.chunk(index).entry else { unreachable!("just seen") };
-        let slots: Vec<Target> = entry.reps.iter().map(|rep| Target::unsent(rep.slot)).collect();
+        let slots: Targets = entry.reps.iter().map(|rep| Target::unsent(rep.slot)).collect();
         let version = entry.version.0;
         if !internal && self.throttle.is_filling(&self.tracker) {
             self.flush_in_background(ctx);
@@ -191,7 +190,9 @@ impl Volume {
     fn finish_write(&mut self, ctx: &mut Ctx<'_>, id: u64, sequence: u64) {
         let mut part = self.parts.remove(id).expect("the caller holds it");
         let Body::Write(write) = &mut part.body else { unreachable!("only for writes") };
-        write.packet = None;
+        if let Some((_, packet)) = write.packet.take() {
+            ctx.servers.packets.keep(packet);
+        }
         let op = part.op;
         let index = part.index;
         let resending = std::mem::take(&mut part.resending);
@@ -359,7 +360,7 @@ impl Writer<'_> {
             if part.first == 0 && part.index * self.lease.chunk_blocks() == HEADER_BLOCK {
                 packet.claim_header(volume, epoch);
             }
-            write.packet = Some((entry.version, Rc::new(packet)));
+            write.packet = Some((entry.version, ctx.servers.packets.share(packet)));
             write.checksums = request.checksums;
         }
         let packet = write.packet.as_ref().expect("just made").1.clone();

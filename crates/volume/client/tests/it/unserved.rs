@@ -19,7 +19,7 @@ fn heard(effect: NetEffect, running: &[usize], answer: &MdsError) -> Option<NetE
             let refused: Result<MdsReply, MdsError> = Err(answer.clone());
             let kind = FrameKind::MdsReply;
             let prefix = cairn_wire::encode(&refused);
-            Some(NetEvent::Frame { link, frame: Frame { kind, id, prefix, payload: Buf::default() } })
+            Some(NetEvent::Frame { link, frame: Frame { kind, id, prefix: prefix.into(), payload: Buf::default() } })
         }
         NetEffect::Close { .. } => None,
     }

@@ -55,7 +55,7 @@ impl Shared {
             {
                 Err(BlockError::Other("compare-and-write needs two buffers of one length, at most 4 MiB".to_owned()))
             }
-            BlockOp::Read { .. } if len == 0 => Ok(BlockReply::Data(Vec::new())),
+            BlockOp::Read { .. } if len == 0 => Ok(BlockReply::Data(Default::default())),
             BlockOp::Extents { .. } if len == 0 => Ok(BlockReply::Extents(Vec::new())),
             _ if len == 0 => Ok(BlockReply::Done),
             // The result is only a point-in-time view, so it takes no range lock.
@@ -140,7 +140,9 @@ impl Shared {
         let mode = |fua: &bool| WriteMode { fua: *fua, reserve: self.reserve.get() };
         // All but aligned reads and writes are boxed, to keep the task of these small.
         match op {
-            BlockOp::Read { .. } => return Ok(BlockReply::Data(clip(self.read(view, cover(&bytes)).await?, &bytes))),
+            BlockOp::Read { .. } => {
+                return Ok(BlockReply::Data(clip(self.read(view, cover(&bytes)).await?, &bytes).into()));
+            }
             BlockOp::Extents { .. } => return Box::pin(extents(view, bytes)).await,
             BlockOp::Write { data, fua, .. } if (offset | len).is_multiple_of(BLOCK_SIZE_U64) => {
                 self.write(view, offset / BLOCK_SIZE_U64, data.clone(), mode(fua)).await?;

@@ -244,10 +244,10 @@ impl Mirror {
             (Ok(_), None) => self.checkpoint_side_done(id),
             (Ok(BlockReply::Extents(extents)), Some((Phase::Mapping, ..))) => self.piece_mapped(now, id, &extents),
             (Ok(BlockReply::Data(parts)), Some((Phase::Data(end), Kind::Copy, offset))) => {
-                self.send_piece(now, id, offset..end, joined(parts));
+                self.send_piece(now, id, offset..end, joined(parts.into_vec()));
             }
             (Ok(BlockReply::Data(parts)), Some((Phase::Data(_), _, offset))) => {
-                self.request(now, Effect::Compare(id, offset, joined(parts)));
+                self.request(now, Effect::Compare(id, offset, joined(parts.into_vec())));
             }
             (Ok(_), Some(_)) => self.drop_link("the primary gave an answer that does not fit"),
         }

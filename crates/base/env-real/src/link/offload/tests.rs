@@ -58,13 +58,13 @@ fn payload(id: u64) -> Buf {
 }
 
 fn is_intact(frame: &Frame) -> bool {
-    frame.prefix == frame.id.to_le_bytes() && frame.payload == payload(frame.id)
+    frame.prefix[..] == frame.id.to_le_bytes() && frame.payload == payload(frame.id)
 }
 
 fn request(id: u64) -> NetEffect {
     let prefix = id.to_le_bytes().to_vec();
     let payload = vec![payload(id)];
-    NetEffect::Send { link: LINK, kind: FrameKind::Data, id, prefix, payload }
+    NetEffect::Send { link: LINK, kind: FrameKind::Data, id, prefix: prefix.into(), payload: payload.into() }
 }
 
 fn replies(ids: impl IntoIterator<Item = u64>) -> Output {

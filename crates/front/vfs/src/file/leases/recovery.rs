@@ -67,7 +67,7 @@ async fn end_of_data(volume: &dyn Volume, extents: &[Extent]) -> Result<Option<u
             let offset = end.saturating_sub(READ_SIZE_MAX).max(extent.offset);
             let read = run(volume, BlockOp::Read { offset, len: (end - offset) as u32 }).await?;
             let BlockReply::Data(pieces) = read else { return Err(Errno::EIO) };
-            if let Some(last) = join(pieces).iter().rposition(|byte| *byte != 0) {
+            if let Some(last) = join(pieces.into_vec()).iter().rposition(|byte| *byte != 0) {
                 return Ok(Some(offset + last as u64 + 1));
             }
             end = offset;

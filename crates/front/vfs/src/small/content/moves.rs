@@ -217,7 +217,11 @@ impl Content {
             else {
                 return None;
             };
-            self.shared.writer().append(class, self.new_record(Buf::copy_from(&join(pieces))).await?).await.ok()
+            self.shared
+                .writer()
+                .append(class, self.new_record(Buf::copy_from(&join(pieces.into_vec()))).await?)
+                .await
+                .ok()
         };
         let placed = runtime::timeout(REPACK_TIME_MAX, place).await.ok()??;
         self.own_volume()?;

@@ -232,7 +232,7 @@ impl Checks {
                 StoreRequest::Unmap { chunk, version, epoch, sequence, first_block, block_count: 1, durable, copied }
             } else {
                 let data = data.slice(at * BLOCK_SIZE, BLOCK_SIZE);
-                let checksums = vec![checksum];
+                let checksums = [checksum][..].into();
                 StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied }
             };
             writes += 1;

@@ -89,7 +89,7 @@ impl Rebuilds {
                 Copied::Data(bytes, checksums) => {
                     let skip = (first - first_block) as usize;
                     let len = count as usize;
-                    let checksums = checksums[skip..skip + len].to_vec();
+                    let checksums = checksums[skip..skip + len].into();
                     let data = bytes.slice(skip * BLOCK_SIZE, len * BLOCK_SIZE);
                     StoreRequest::Write {
                         chunk,

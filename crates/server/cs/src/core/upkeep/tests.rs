@@ -111,7 +111,7 @@ fn main_disk_stays_intact() -> bool {
             epoch: Epoch(1),
             sequence: Sequence(0),
             first_block,
-            checksums: vec![crc64(&[7; BLOCK_SIZE]); 256],
+            checksums: vec![crc64(&[7; BLOCK_SIZE]); 256].into(),
             data: Buf::copy_from(&vec![7; 256 * BLOCK_SIZE]),
             durable: true,
             copied: false,

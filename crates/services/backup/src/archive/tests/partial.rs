@@ -21,7 +21,7 @@ fn a_bad_file_of_any_size_is_left_out_by_name_and_its_old_content_does_not_stand
     for size in [100, 2 * MIB as u64, 20 * MIB as u64] {
         with_target(async |target| {
             let whole = target.save(1, None, &many_files(2)).await;
-            let mut input = Input::default();
+            let mut input = Input { is_unshared: true, ..Input::default() };
             let runs = vec![(0, noise(1, 10)), (size - 10, noise(2, 10))];
             input.add(ROOT, b"f100", 100, File { size, runs, ..file(Vec::new()) });
             input.add(ROOT, b"today", 200, file(b"work".to_vec()));

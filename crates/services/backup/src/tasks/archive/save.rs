@@ -157,7 +157,7 @@ impl Saving<'_> {
             keys::publish(attempt, storage, series, id).await?;
         }
         let (state, base) = self.start(is_full, may_resume).await?;
-        let uploader = Uploader::new(objects, state.time_ns, state.sent);
+        let uploader = Uploader::new(objects, state.time_ns, state.sent).sharing(&attempt.local).await?;
         let check = lineage.check_base(state.base_ns);
         let mut builder = Builder::new(&uploader, self.attempt, state);
         builder.tolerance = self.tolerance(&builder.state).await?;
@@ -168,6 +168,7 @@ impl Saving<'_> {
         };
         let state = builder.state;
         let manifest = self.manifest(&state).await?;
+        let manifest = Manifest { version: uploader.version(manifest.version), ..manifest };
         lineage.publish(&manifest).await?;
         attempt.save(state.total, state.total, &State { is_published: true, ..state }).await?;
         newest::record(attempt, &manifest).await

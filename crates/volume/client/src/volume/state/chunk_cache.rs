@@ -433,6 +433,12 @@ impl ChunkCache {
         self.chunks.get(&index).is_some_and(|chunk| chunk.known)
     }
 
+    /// True if one of the chunks `first..end` is known to exist, or is being allocated.
+    pub(crate) fn has_any(&self, first: u64, end: u64) -> bool {
+        let exists = |chunk: &Chunk| chunk.entry.is_some() || chunk.needs_allocation || chunk.allocating;
+        self.chunk_order.iter().any(|index| (first..end).contains(index) && exists(&self.chunks[index]))
+    }
+
     /// Asks for the entry now.
     pub(crate) fn refetch(&mut self, index: u64) -> Next {
         let chunk = self.chunk(index);

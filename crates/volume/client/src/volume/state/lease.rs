@@ -297,7 +297,7 @@ impl Lease {
         }
         if len == 0 {
             return Err(Ok(match op {
-                BlockOp::Read { .. } => BlockReply::Data(Vec::new()),
+                BlockOp::Read { .. } => BlockReply::Data(Default::default()),
                 BlockOp::Extents { .. } => BlockReply::Extents(Vec::new()),
                 _ => BlockReply::Done,
             }));

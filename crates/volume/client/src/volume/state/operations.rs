@@ -14,6 +14,7 @@ use cairn_env::block::{BlockDone, BlockError, BlockResult, Extent};
 use cairn_stdx::{FixedMap, RangeLocks, planted};
 use cairn_types::{BLOCK_SIZE_U64, Instant, Reserve};
 use cairn_wire::mds::MdsRequest;
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 
 /// Who wants the outcome.
@@ -123,7 +124,7 @@ pub(crate) struct Op {
     /// The number of its parts and calls in progress.
     pub left: u32,
     pub error: Option<BlockError>,
-    pub(crate) pieces: Vec<Option<Buf>>,
+    pub(crate) pieces: SmallVec<[Option<Buf>; 1]>,
     pub extents: Vec<Extent>,
     pub done: Done,
 }
@@ -310,7 +311,7 @@ impl Ops {
             reserve,
             left: 0,
             error: None,
-            pieces: Vec::new(),
+            pieces: SmallVec::new(),
             extents: Vec::new(),
             done,
         };

@@ -4,11 +4,12 @@ use super::chunk::{Entry, SlotReplica};
 use super::lease::State;
 use crate::servers::Packet;
 use crate::{Workers, checksums};
-use cairn_env::Buf;
 use cairn_env::block::BlockError;
+use cairn_env::{Buf, Bufs, Checksums};
 use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Instant, Reserve};
 use cairn_wire::data::DataStatus;
+use smallvec::SmallVec;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -131,16 +132,18 @@ impl Target {
     }
 }
 
+pub(crate) type Targets = SmallVec<[Target; 3]>;
+
 pub(crate) struct WritePart {
     pub unmap: bool,
     pub fua: bool,
     pub reserve: Reserve,
-    pub data: Vec<Buf>,
-    pub checksums: Vec<u64>,
+    pub data: Bufs,
+    pub checksums: Checksums,
     /// Zero until first sent.
     pub sequence: u64,
     pub packet: Option<(ChunkVersion, Rc<Packet>)>,
-    pub targets: Vec<Target>,
+    pub targets: Targets,
     /// The write has failed, and the replicas that accepted it are being rolled back.
     pub is_rolling_back: bool,
     /// A rollback has started to write, so this write can never be acknowledged.
@@ -154,7 +157,7 @@ pub(crate) struct WritePart {
 }
 
 impl WritePart {
-    pub(crate) fn data(workers: Workers, data: Vec<Buf>, fua: bool) -> Self {
+    pub(crate) fn data(workers: Workers, data: Bufs, fua: bool) -> Self {
         Self { unmap: false, checksums: checksums::compute(workers, &data), data, ..Self::unmap(fua) }
     }
 
@@ -163,11 +166,11 @@ impl WritePart {
             unmap: true,
             fua,
             reserve: Reserve::None,
-            data: Vec::new(),
-            checksums: Vec::new(),
+            data: Bufs::new(),
+            checksums: Checksums::new(),
             sequence: 0,
             packet: None,
-            targets: Vec::new(),
+            targets: Targets::new(),
             is_rolling_back: false,
             is_partly_rolled_back: false,
             refused_since: None,
@@ -273,7 +276,7 @@ mod tests {
     #[test]
     fn data_that_changed_after_their_sums_were_made_are_found_out() {
         let data = vec![Buf::copy_from(&[7; 2 * BLOCK_SIZE]), Buf::copy_from(&[8; BLOCK_SIZE])];
-        let mut write = WritePart::data(Workers::default(), data, false);
+        let mut write = WritePart::data(Workers::default(), data.into(), false);
         assert!(write.is_intact());
         write.data[1] = Buf::copy_from(&[9; BLOCK_SIZE]);
         assert!(!write.is_intact());

@@ -14,7 +14,6 @@ use cairn_types::{CsId, Instant};
 use cairn_wire::cs::CsRequest;
 use cairn_wire::data::{DataRequest, DataStatus};
 use cairn_wire::mds::{LeaseMode, Replica, ReplicaRole};
-use std::rc::Rc;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fence {
@@ -188,7 +187,8 @@ impl ServerSlots {
         let owner = Owner { volume: lease.key(), slot, ask };
         let server = self.server_mut(slot);
         server.sent_mark = server.sent_mark.max(request.settled.0);
-        ctx.servers.send(&mut ctx.io, server.number, Rc::new(Packet::data(request, Vec::new())), owner);
+        let packet = ctx.servers.packets.share(Packet::data(request, Default::default()));
+        ctx.servers.send(&mut ctx.io, server.number, packet, owner);
     }
 
     /// Chooses the replica to read: connected, local and lightly loaded, in that order, and round-robin among equals.

@@ -79,7 +79,7 @@ impl Settlement {
             settled: Sequence(self.mark_for(servers, tracker, servers.all_slots())),
             first_block: 0,
             block_count: 0,
-            checksums: Vec::new(),
+            checksums: Default::default(),
         }
     }
 
@@ -134,9 +134,8 @@ impl Settlement {
 
     fn needs_mark(&self, servers: &ServerSlots, tracker: &Tracker, slot: u16) -> bool {
         let server = servers.server(slot);
-        let mark = self.mark_for_servers(tracker);
         let held = tracker.sent_to(slot).max(if server.tail > 0 { self.opening_sequence } else { 0 });
-        let is_newer = mark > server.sent_mark && server.sent_mark < held;
+        let is_newer = server.sent_mark < held && server.sent_mark < self.mark_for_servers(tracker);
         server.fence == Fence::Yes && !server.is_excluded && (is_newer || (server.needs_settle && held > 0))
     }
 

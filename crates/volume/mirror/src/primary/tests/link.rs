@@ -45,7 +45,7 @@ fn span(offset: u64, len: u64) -> Range<usize> {
 fn apply(volume: &mut [u8], op: BlockOp) -> BlockReply {
     match op {
         BlockOp::Read { offset, len } => {
-            return BlockReply::Data(vec![Buf::copy_from(&volume[span(offset, len.into())])]);
+            return BlockReply::Data([Buf::copy_from(&volume[span(offset, len.into())])].into());
         }
         BlockOp::Extents { offset, len } => {
             let data = volume[span(offset, len)].iter().any(|byte| *byte != 0);
