@@ -100,6 +100,7 @@ fn groups_start_in_order_move_together_and_are_removed() {
     assert!(site.done(&format!("ha move app {to} --wait")).contains("running"));
     assert!(site.path(&format!("disk.on.{to}")).exists() && site.path(&format!("app.on.{to}")).exists());
     site.done("ha stop web --wait");
+    site.done("ha create db --script service --if-not-exists");
     let history = site.lines("history");
     assert!(position(&history, "stop app") < position(&history, "stop disk"), "{history:#?}");
 
