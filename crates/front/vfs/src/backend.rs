@@ -117,6 +117,11 @@ pub trait Volume {
         false
     }
 
+    /// True while written data is only in this mount's memory. The report of the size stores it.
+    fn is_buffered(&self) -> bool {
+        false
+    }
+
     /// True when a truncation to zero needs no discard before it: the file is packed or buffered, and is not moving.
     fn is_emptied_by_size(&self) -> bool {
         false

@@ -76,6 +76,9 @@ pub(crate) fn raise_and_migrate(tx: &mut Tx, sessions: &Sessions, level: Level) 
     if is_new && level == audit_log::LEVEL {
         audit_log::adopt(tx);
     }
+    if is_new && level == since::INHERITED_TAILS {
+        crate::layers::tails::adopt(tx);
+    }
     Ok(reply)
 }
 

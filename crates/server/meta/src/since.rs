@@ -69,3 +69,5 @@ pub const QOS: Level = Level(6);
 pub const RISKS: Level = Level(6);
 /// Limited hosts record which guests have their volumes.
 pub const CLAIMS: Level = Level(7);
+/// What a clone has inherited past its end is told from the appends of a writer that died.
+pub const INHERITED_TAILS: Level = Level(7);

@@ -41,7 +41,7 @@ fn any<T: Clone>(items: &[T]) -> T {
 
 /// Mostly a few KiB, and sometimes about as much as a pack takes.
 fn any_size() -> usize {
-    (if below(12) == 0 { 60_000 + below(10_000) } else { 1 + below(any(&[100, 5_000, 20_000])) }) as usize
+    (if below(12) == 0 { 60_000 + below(25_000) } else { 1 + below(any(&[100, 5_000, 20_000])) }) as usize
 }
 
 impl Turn<'_> {

@@ -365,6 +365,8 @@ pub enum LayerReply {
     LongChains(Vec<LongChain>),
     /// In place of `Chain` for a block volume with further limits.
     ChainWithQos(Box<Chain>, super::qos::Qos),
+    /// Whether a file has appends that its size lacks.
+    HasAppends(bool),
 }
 
 /// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.
@@ -377,6 +379,7 @@ impl LayerRequest {
     pub fn is_read(&self) -> bool {
         use LayerRequest::*;
         matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
-            || matches!(self, File(FileLayerRequest::Get { .. }) | Continuity { .. } | LiveMergeGet { .. } | LongChains)
+            || matches!(self, File(FileLayerRequest::Get { .. } | FileLayerRequest::HasAppends { .. }))
+            || matches!(self, Continuity { .. } | LiveMergeGet { .. } | LongChains)
     }
 }

@@ -3,15 +3,17 @@
 use super::encryption::KeyId;
 use super::stripes::Encoding;
 use super::{Attr, DirEntry, InodeKind, LeaseGrant, LeaseMode, MdsError, SetAttr};
-use cairn_types::{Duration, Epoch, FailureDomain, InodeId, VolumeId};
+use cairn_types::{Duration, Epoch, FailureDomain, InodeId, Level, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Largest file that is stored in a pack, in bytes.
 pub const PACKED_SIZE_MAX: u64 = 64 << 10;
+/// The same for a file whose close is deferred, from [`WIDE_BATCHES`] on.
+pub const LARGE_PACKED_SIZE_MAX: u64 = 1 << 20;
+/// From this level on, a batch can have renames and records above [`PACKED_SIZE_MAX`].
+pub const WIDE_BATCHES: Level = Level(7);
 /// Size of the header of a record, in bytes.
 pub const RECORD_HEADER_SIZE: u64 = 40;
-/// Size of the largest record, in bytes.
-pub const RECORD_SIZE_MAX: u64 = RECORD_HEADER_SIZE + size_of::<KeyId>() as u64 + PACKED_SIZE_MAX;
 /// Most changes in one batch, and most records in one request or reply.
 pub const BATCH_MAX: usize = 256;
 /// Inode numbers that one [`SmallFileRequest::ReserveInodes`] sets aside.
@@ -24,6 +26,16 @@ pub const NAME_CACHE_TIME: Duration = Duration::from_millis(50);
 pub const NAME_LINGER_TIME: Duration = Duration::from_millis(150);
 /// Set in the id of every pack and of nothing else, so that no file can pass for a pack in a recovery.
 pub const PACK_BIT: u64 = 1 << 52;
+
+/// The largest file that a cluster of this level packs, in bytes.
+pub fn packed_size_max(level: Level) -> u64 {
+    if level >= WIDE_BATCHES { cairn_stdx::limit!(LARGE_PACKED_SIZE_MAX, 80 << 10) } else { PACKED_SIZE_MAX }
+}
+
+/// The most bytes that a record with so much content takes.
+pub const fn record_size_max(content_size: u64) -> u64 {
+    RECORD_HEADER_SIZE + size_of::<KeyId>() as u64 + content_size
+}
 
 /// True for the id of a pack.
 pub fn is_pack(volume: VolumeId) -> bool {
@@ -211,6 +223,16 @@ pub enum Step {
     Remove { parent: InodeId, name: Vec<u8>, inode: InodeId },
     /// The same, unless another session has changed that file since it had this change time, or is writing to it.
     RemoveUnchanged { parent: InodeId, name: Vec<u8>, inode: InodeId, ctime_ns: u64 },
+    /// Renames a file within its directory, unless it has fewer than `size` bytes: then its content has failed. The new
+    /// name must be free, or lead to `replaced`, which is checked with its change time as for `RemoveUnchanged`.
+    Rename {
+        parent: InodeId,
+        name: Vec<u8>,
+        inode: InodeId,
+        size: u64,
+        new_name: Vec<u8>,
+        replaced: Option<(InodeId, u64)>,
+    },
 }
 
 /// How a [`Step`] ended. New variants go at the end.

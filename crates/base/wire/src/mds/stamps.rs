@@ -1,7 +1,8 @@
 //! The level that introduced each request. It is the stamp of the request's log entry, so it never changes.
 
 use super::directory_snapshots::{DirectorySnapshotRequest, Readiness};
-use super::small_files::{SmallFileRequest, Step};
+use super::file_layers::FileLayerRequest;
+use super::small_files::{PACKED_SIZE_MAX, SmallFileRequest, Step, WIDE_BATCHES};
 use super::{MdsRequest, catalog, jobs, layers, services, stripes};
 use cairn_types::Level;
 
@@ -31,6 +32,7 @@ impl MdsRequest {
             | Self::Stripe(stripes::StripeRequest::Pruned { .. })
             | Self::Job(jobs::JobRequest::Wait { .. }) => Level(5),
             Self::Job(jobs::JobRequest::ClaimRepair) | Self::Layer(layers::LayerRequest::LongChains) => Level(6),
+            Self::Layer(layers::LayerRequest::File(FileLayerRequest::HasAppends { .. })) => Level(7),
             Self::Job(jobs::JobRequest::Moves { .. }) => Level(4),
             Self::Replicas(_) | Self::CsDurable { .. } | Self::MdsTopology => Level(4),
             Self::Service(services::ServiceRequest::Watch { .. }) => Level(4),
@@ -126,12 +128,20 @@ impl MdsRequest {
 }
 
 fn small_file_level(request: &SmallFileRequest) -> Level {
-    let is_conditional = |(_, step): &(u64, Step)| matches!(step, Step::RemoveUnchanged { .. });
     match request {
         SmallFileRequest::TakePackIn { .. } => Level(6),
         SmallFileRequest::ReleaseLingering { .. } => Level(5),
-        SmallFileRequest::Batch(steps) if steps.iter().any(is_conditional) => Level(5),
+        SmallFileRequest::Batch(steps) => steps.iter().map(|(_, step)| step_level(step)).fold(Level(4), Level::max),
         _ => Level(4),
+    }
+}
+
+fn step_level(step: &Step) -> Level {
+    match step {
+        Step::Rename { .. } => WIDE_BATCHES,
+        Step::SetAttr { record: Some(record), .. } if u64::from(record.pointer.len) > PACKED_SIZE_MAX => WIDE_BATCHES,
+        Step::RemoveUnchanged { .. } => Level(5),
+        Step::Create { .. } | Step::SetAttr { .. } | Step::Remove { .. } => Level(4),
     }
 }
 

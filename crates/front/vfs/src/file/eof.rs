@@ -8,7 +8,7 @@ use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
 use crate::operation::{self, Guard, until};
 use cairn_env::block::BlockOp;
-use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
+use cairn_wire::mds::{LeaseMode, SetAttr, ask};
 use std::rc::Rc;
 
 /// Holds the other changes of a file back.
@@ -69,8 +69,8 @@ impl FileIo {
         let op = BlockOp::WriteZeroes { offset, len: FILE_SIZE_MAX - offset, fua: true };
         if self.run(file, LeaseMode::Exclusive, op).await.is_ok() && file.fences.get() == fences {
             let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
-            // If this fails, the next lease merely zeroes the range again.
-            self.mds.call(MdsRequest::SetAttr { inode: file.inode, set }, |_| ());
+            // Until this has committed, what is appended to a clone would pass for what it has inherited (F8).
+            let _ = self.mds.answer(ask::SetAttr { inode: file.inode, set }).await;
         }
     }
 }

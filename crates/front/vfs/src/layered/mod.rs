@@ -89,7 +89,24 @@ impl Files {
     }
 
     pub(crate) fn open(self: &Rc<Self>, file: VolumeId, mode: LeaseMode, done: OpenDone) {
-        self.attempt(file, mode, ATTEMPTS_MAX, done);
+        let files = Rc::clone(self);
+        let check = move |opened: Result<Rc<dyn Volume>, OpenFailure>| match opened {
+            Ok(volume) if volume.mode() == LeaseMode::Shared && volume.has_unreported_appends() => {
+                volume.release(Box::new(move || files.open_to_recover(file, done)));
+            }
+            opened => done(opened),
+        };
+        self.attempt(file, mode, ATTEMPTS_MAX, Box::new(check));
+    }
+
+    /// Only a writer can store the size of a dead writer's appends, and this host may have no right to be one.
+    fn open_to_recover(self: Rc<Self>, file: VolumeId, done: OpenDone) {
+        let files = Rc::clone(&self);
+        let or_read = move |opened: Result<Rc<dyn Volume>, OpenFailure>| match opened {
+            Ok(volume) => done(Ok(volume)),
+            Err(_) => files.attempt(file, LeaseMode::Shared, ATTEMPTS_MAX, done),
+        };
+        self.attempt(file, LeaseMode::Exclusive, ATTEMPTS_MAX, Box::new(or_read));
     }
 
     fn attempt(self: &Rc<Self>, file: VolumeId, mode: LeaseMode, attempts: usize, done: OpenDone) {
@@ -112,7 +129,7 @@ impl Files {
                 // Only a writer can freeze the content, or check whether earlier writes have survived.
                 None => {
                     let read_only = mode == LeaseMode::Shared && !layers.has_cut && !self.is_doubtful(file);
-                    self.open_layers(file, read_only, &layers).await
+                    self.open_layers(file, read_only).await
                 }
             },
             Err(error) => Err(error),
@@ -126,34 +143,22 @@ impl Files {
         }
     }
 
-    /// `before` is what the metadata servers said before the lease was requested.
-    async fn open_layers(
-        self: &Rc<Self>,
-        file: VolumeId,
-        read_only: bool,
-        before: &FileLayers,
-    ) -> Result<Rc<dyn Volume>, Error> {
-        let hooks = content::Hooks::default();
-        let open = async |read_only| self.cluster().open_file(file, read_only, Box::new(hooks.clone())).await;
-        let mut volume = open(read_only).await?;
-        // Only under the lease is the size certain.
-        let mut layers = self.layers(file).await?;
-        // A clone has the flag from its start. The grant that follows a dead writer raises it.
-        let mut tail = match (before.remains, layers.remains) {
-            (_, false) => Tail::Zeros,
-            (true, true) => Tail::Stale,
-            (false, true) => Tail::Appends,
-        };
-        if tail == Tail::Appends && read_only {
-            // Only a writer can store the size, and this host may have no right to be one.
-            volume.close().await?;
-            volume = match open(false).await {
-                Ok(writable) => writable,
-                Err(_) => open(true).await?,
-            };
-            layers = self.layers(file).await?;
-            tail = if layers.remains { tail } else { Tail::Zeros };
+    /// What a file with the flag `remains` has past its end.
+    async fn tail_of(&self, file: VolumeId) -> Result<Tail, Error> {
+        match self.cluster().ask(ask::layers::files::HasAppends { file }).await {
+            Ok(true) => Ok(Tail::Appends),
+            // Until an upgrade is finalized, the metadata servers cannot tell.
+            Ok(false) | Err(Error::Mds(MdsError::Refused(_))) => Ok(Tail::Stale),
+            Err(error) => Err(error),
         }
+    }
+
+    async fn open_layers(self: &Rc<Self>, file: VolumeId, read_only: bool) -> Result<Rc<dyn Volume>, Error> {
+        let hooks = content::Hooks::default();
+        let volume = self.cluster().open_file(file, read_only, Box::new(hooks.clone())).await?;
+        // Only under the lease is the size certain.
+        let layers = self.layers(file).await?;
+        let tail = if layers.remains { self.tail_of(file).await? } else { Tail::Zeros };
         Ok(FileContent::layered(self, file, volume, layers.size, tail, hooks))
     }
 }

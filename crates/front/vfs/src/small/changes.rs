@@ -9,7 +9,7 @@ use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
 use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
-use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone};
+use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone, WIDE_BATCHES};
 use cairn_wire::mds::{
     Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, RenameMode, SetAttr, ask,
     small_files,
@@ -43,7 +43,7 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         }
         // The end of a pause must not wait for changes that are stuck.
         MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
-        MdsRequest::Rename { .. } if shared.options.async_metadata && rename_new_file(shared, &request).is_some() => {
+        MdsRequest::Rename { .. } if shared.options.async_metadata && rename(shared, &request).is_some() => {
             done(Ok(MdsReply::Done));
         }
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
@@ -385,15 +385,15 @@ fn change_directory(
     parent: InodeId,
     name: &[u8],
     entry: Option<InodeId>,
+    added: i32,
     kind: InodeKind,
     changed_at: Timestamp,
 ) -> Attr {
     let mut cache = shared.cache.borrow_mut();
-    let step = if entry.is_some() { 1 } else { -1 };
     cache.leases.get_mut(&parent).expect("the caller has found it").set_entry(name.to_vec(), entry);
     let attr = &mut cache.node_mut(parent).expect("the caller has found it").attr;
-    attr.size = attr.size.saturating_add_signed(step.into());
-    attr.nlink = attr.nlink.saturating_add_signed(if kind == InodeKind::Directory { step } else { 0 });
+    attr.size = attr.size.saturating_add_signed(added.into());
+    attr.nlink = attr.nlink.saturating_add_signed(if kind == InodeKind::Directory { added } else { 0 });
     attr.mtime_ns = changed_at.as_nanos();
     attr.ctime_ns = next_ctime(attr, changed_at);
     attr.clone()
@@ -424,7 +424,7 @@ fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<M
         mtime_ns: changed_at.as_nanos(),
         ctime_ns: changed_at.as_nanos(),
     };
-    let directory = change_directory(shared, parent, name, Some(inode), kind, changed_at);
+    let directory = change_directory(shared, parent, name, Some(inode), 1, kind, changed_at);
     let mut cache = shared.cache.borrow_mut();
     cache.put_node(if is_directory { inode } else { parent }, new_node(attr.clone(), parent));
     if let Some(held) = cache.leases.get_mut(&inode) {
@@ -453,24 +453,51 @@ fn deferred_grant(inode: InodeId) -> LeaseGrant {
     }
 }
 
-/// Defers the rename of a file whose creation is deferred, to a free name in the same directory.
-fn rename_new_file(shared: &Rc<Shared>, request: &MdsRequest) -> Option<()> {
+/// As [`deferrable`], for an inode that is to lose a name.
+fn removable(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Attr)> {
+    let (lease_inode, Node { attr, has_xattrs, .. }) = deferrable(shared, inode)?;
+    // A root of snapshots is described as having extended attributes.
+    (!has_xattrs && !shared.updating.borrow().contains(&inode)).then_some((lease_inode, attr))
+}
+
+/// Call it after the change was queued by which a file loses its name.
+fn note_removed(shared: &Shared, attr: &Attr, changed_at: Timestamp) {
+    shared.cache.borrow_mut().forget_node(attr.inode);
+    if attr.kind != InodeKind::Directory && attr.nlink == 1 {
+        let removed = Attr { nlink: 0, ctime_ns: next_ctime(attr, changed_at), ..attr.clone() };
+        shared.queue.borrow_mut().note_removed(removed);
+    }
+}
+
+/// Defers the rename of a file within its directory.
+fn rename(shared: &Rc<Shared>, request: &MdsRequest) -> Option<()> {
     let MdsRequest::Rename { parent, ref name, new_parent, ref new_name, mode } = *request else { return None };
-    let is_simple = parent == new_parent && mode != RenameMode::Exchange;
-    if !is_simple || !is_plain_name(new_name) || new_name.as_slice() == SNAPSHOTS_DIRECTORY {
+    let is_simple = parent == new_parent && name != new_name && mode != RenameMode::Exchange;
+    let is_certain = is_plain_name(new_name) && new_name.as_slice() != SNAPSHOTS_DIRECTORY;
+    if !is_simple || !is_certain || shared.level.get() < WIDE_BATCHES {
         return None;
     }
     deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
-    let inode = queries::entry(shared, parent, name)??;
-    let is_file = deferrable(shared, inode)?.1.attr.kind == InodeKind::File;
-    let is_free = queries::entry(shared, parent, new_name)?.is_none();
-    if !is_file || !is_free || !shared.queue.borrow_mut().rename_new_file(inode, new_name) {
-        return None;
-    }
+    let file = |inode| {
+        let (lease_inode, attr) = removable(shared, inode)?;
+        (lease_inode == parent && attr.kind == InodeKind::File && attr.nlink == 1).then_some(attr)
+    };
+    let moved = file(queries::entry(shared, parent, name)??).filter(|attr| !has_lost_change(shared, attr.inode))?;
+    let old = match queries::entry(shared, parent, new_name)? {
+        Some(inode) => Some(file(inode).filter(|_| mode == RenameMode::Replace)?),
+        None => None,
+    };
+    let Attr { inode, size, .. } = moved;
+    let changed_at = shared.inner.wall();
     let mut cache = shared.cache.borrow_mut();
-    let held = cache.leases.get_mut(&parent).expect("just found");
-    held.set_entry(name.clone(), None);
-    held.set_entry(new_name.clone(), Some(inode));
+    cache.node_mut(inode).expect("just found").attr.ctime_ns = next_ctime(&moved, changed_at);
+    cache.leases.get_mut(&parent).expect("just found").set_entry(name.clone(), None);
+    drop(cache);
+    change_directory(shared, parent, new_name, Some(inode), -i32::from(old.is_some()), InodeKind::File, changed_at);
+    let replaced = old.as_ref().map(|attr| (attr.inode, attr.ctime_ns));
+    let step = Step::Rename { parent, name: name.clone(), inode, size, new_name: new_name.clone(), replaced };
+    queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
+    old.iter().for_each(|attr| note_removed(shared, attr, changed_at));
     Some(())
 }
 
@@ -479,29 +506,24 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
     let (parent, name) = name_of(request)?;
     deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
     let inode = queries::entry(shared, parent, name)??;
-    let (lease_inode, Node { attr, has_xattrs, .. }) = deferrable(shared, inode)?;
+    let (lease_inode, attr) = removable(shared, inode)?;
     let is_certain = match request {
-        // It is a root of snapshots.
-        _ if has_xattrs => false,
         // Only its own lease keeps others from creating in a directory.
         MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && lease_inode == inode,
         _ => attr.kind != InodeKind::Directory && lease_inode == parent,
     };
-    if !is_certain || shared.updating.borrow().contains(&inode) {
+    if !is_certain {
         return None;
     }
     let changed_at = shared.inner.wall();
-    let directory = change_directory(shared, parent, name, None, attr.kind, changed_at);
-    shared.cache.borrow_mut().forget_node(inode);
+    let directory = change_directory(shared, parent, name, None, -1, attr.kind, changed_at);
     let step = if attr.kind == InodeKind::File {
         Step::RemoveUnchanged { parent, name: name.clone(), inode, ctime_ns: attr.ctime_ns }
     } else {
         Step::Remove { parent, name: name.clone(), inode }
     };
     queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
-    if attr.kind != InodeKind::Directory && attr.nlink == 1 {
-        shared.queue.borrow_mut().note_removed(Attr { nlink: 0, ctime_ns: next_ctime(&attr, changed_at), ..attr });
-    }
+    note_removed(shared, &attr, changed_at);
     Some(if attr.kind == InodeKind::Directory {
         Attr { nlink: 0, ctime_ns: changed_at.as_nanos(), ..attr }
     } else {

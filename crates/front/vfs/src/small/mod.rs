@@ -33,20 +33,22 @@ use cairn_export::Cluster;
 use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
 use cairn_stdx::FixedMap;
-use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
-use cairn_wire::mds::small_files::Pointer;
+use cairn_wire::mds::small_files::{Pointer, WIDE_BATCHES};
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsRequest, Push, ask};
 use changes::Reserved;
 use content::Content;
 use queue::Queue;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 /// How long the first calls wait for the files that a recovery has left in packs.
 const INDEX_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How often an asynchronous mount asks whether an upgrade was finalized.
+const LEVEL_PAUSE: Duration = Duration::from_secs(10);
 
 /// How a front end wants small files to be handled.
 #[derive(Clone, Default)]
@@ -68,6 +70,8 @@ type Later = Box<dyn FnOnce()>;
 struct Shared {
     inner: Rc<ClientBackend>,
     options: Options,
+    /// The level that batches may use. Only an asynchronous mount has use for a higher one, and asks for it.
+    level: Cell<Level>,
     names: RefCell<names::KernelNames>,
     /// Calls that wait until the packs are indexed. `None` afterwards.
     early_calls: RefCell<Option<Vec<Later>>>,
@@ -102,6 +106,7 @@ impl SmallFiles {
             writer: RefCell::default(),
             inner,
             options,
+            level: Cell::new(Level::OLDEST_PEER),
             names: RefCell::default(),
             updating: RefCell::default(),
             ctime_overrides: RefCell::default(),
@@ -121,7 +126,22 @@ impl SmallFiles {
         });
         shared.inner.on_session_end(Box::new(move || ended.upgrade().iter().for_each(Shared::session_ended)));
         runtime::spawn(start(Rc::downgrade(&shared), shared.inner.cluster().clone()));
+        if shared.options.async_metadata {
+            runtime::spawn(follow_level(Rc::downgrade(&shared), shared.inner.cluster().clone()));
+        }
         Rc::new(Self(shared))
+    }
+}
+
+async fn follow_level(shared: Weak<Shared>, cluster: Cluster) {
+    loop {
+        let levels = cluster.ask(ask::Levels).await;
+        match (shared.upgrade(), levels) {
+            (None, _) => return,
+            (Some(shared), Ok(levels)) if levels.cluster >= WIDE_BATCHES => return shared.level.set(levels.cluster),
+            _ => {}
+        }
+        runtime::sleep(LEVEL_PAUSE).await;
     }
 }
 

@@ -14,20 +14,21 @@ use cairn_types::{ClientId, Duration, InodeId, Instant, Timestamp};
 use cairn_wire::mds::small_files::{BATCH_MAX, PackClass, Step, StepDone};
 use cairn_wire::mds::{Attr, MdsError, MdsRequest, ask};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 /// How long a deferred change waits for others.
 const DELAY: Duration = Duration::from_millis(100);
 /// Changes that may wait. Beyond it, their callers wait too.
 const WAITING_MAX: usize = 4 * BATCH_MAX;
+/// Bytes of waiting records at which a batch is due, and beyond which callers wait.
+const DUE_SIZE: u64 = 16 << 20;
+const WAITING_SIZE_MAX: u64 = 64 << 20;
 /// How long, and with what pauses, the records of deferred changes are appended again.
 const FAILURE_WAIT_MAX: Duration = Duration::from_secs(60);
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// The queue is stalled when the records of a batch take longer than this to append.
 const STALL_TIME: Duration = Duration::from_secs(1);
-/// The most changes that renames may tie together.
-const TIED_MAX: u64 = 64;
 /// Late errors that are kept for `fsync`.
 const ERRORS_MAX: usize = 65_536;
 
@@ -48,6 +49,12 @@ pub(super) struct Change {
     /// The lease under which it was answered. Without one, its caller waits.
     pub lease: Option<InodeId>,
     pub end: StepEnd,
+}
+
+impl Change {
+    fn size(&self) -> u64 {
+        if let Some(Record::New(_, record)) = &self.record { record.size() } else { 0 }
+    }
 }
 
 /// What is kept of a change while its step is on its way.
@@ -76,12 +83,12 @@ struct Waiter {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Change>,
+    /// Bytes of the records that wait in memory.
+    waiting_size: u64,
     /// How many changes were queued and have ended. They end in order.
     queued: u64,
     ended: u64,
     waiters: VecDeque<Waiter>,
-    /// The numbers of the changes that must commit together with the next one.
-    tied: BTreeSet<u64>,
     /// How many changes there are of each inode, and under each lease.
     of_inode: FixedMap<InodeId, u32>,
     of_lease: FixedMap<InodeId, u32>,
@@ -111,6 +118,9 @@ fn inodes_of(step: &Step) -> Vec<InodeId> {
         | Step::Remove { parent, inode, .. }
         | Step::RemoveUnchanged { parent, inode, .. } => vec![inode, parent],
         Step::SetAttr { inode, .. } => vec![inode],
+        Step::Rename { parent, inode, replaced, .. } => {
+            [inode, parent].into_iter().chain(replaced.map(|(inode, _)| inode)).collect()
+        }
     }
 }
 
@@ -149,7 +159,7 @@ impl Queue {
     }
 
     pub fn is_full(&self) -> bool {
-        self.waiting.len() >= WAITING_MAX
+        self.waiting.len() >= WAITING_MAX || self.waiting_size >= WAITING_SIZE_MAX
     }
 
     /// A change that was answered behind a stuck one would hold up the snapshots of its own directory.
@@ -177,39 +187,6 @@ impl Queue {
         self.of_lease.contains_key(&inode)
     }
 
-    /// Renames a file whose creation still waits, by creating it under the new name. Everything since then commits
-    /// together, so that the name never shows without the content. Returns false if that is not possible.
-    pub fn rename_new_file(&mut self, file: InodeId, new_name: &[u8]) -> bool {
-        let creates = |change: &Change| matches!(change.step, Step::Create { inode, .. } if inode == file);
-        let Some(index) = self.waiting.iter().rposition(creates) else { return false };
-        let number = self.queued - (self.waiting.len() - index) as u64;
-        let frees_name = |change: &Change| match &change.step {
-            Step::Remove { name, .. } | Step::RemoveUnchanged { name, .. } => name == new_name,
-            _ => false,
-        };
-        if self.queued - self.first_tied_to(number) > TIED_MAX || self.waiting.range(index..).any(frees_name) {
-            return false;
-        }
-        if let Step::Create { name, .. } = &mut self.waiting[index].step {
-            *name = new_name.to_vec();
-        }
-        self.tied.extend(number..self.queued - 1);
-        true
-    }
-
-    /// The first change that must commit together with this one.
-    fn first_tied_to(&self, mut number: u64) -> u64 {
-        while number > 0 && self.tied.contains(&(number - 1)) {
-            number -= 1;
-        }
-        number
-    }
-
-    /// How many of the oldest `count` changes can commit without the next.
-    fn separable(&self, count: usize) -> usize {
-        self.first_tied_to(self.ended + count as u64).saturating_sub(self.ended) as usize
-    }
-
     /// Ties a call that begins to wait here to the present session.
     pub fn tie(&self, request: &MdsRequest) -> SessionBinding {
         SessionBinding {
@@ -233,7 +210,8 @@ impl Queue {
     }
 
     fn is_due(&self) -> bool {
-        self.waiting.len() >= BATCH_MAX || (!self.waiting.is_empty() && !self.waiters.is_empty())
+        let is_whole = self.waiting.len() >= BATCH_MAX || self.waiting_size >= DUE_SIZE;
+        is_whole || (!self.waiting.is_empty() && !self.waiters.is_empty())
     }
 }
 
@@ -247,6 +225,7 @@ pub(super) fn push(shared: &Rc<Shared>, change: Change) {
         *queue.of_lease.entry(inode).or_default() += 1;
     }
     let is_awaited = change.lease.is_none();
+    queue.waiting_size += change.size();
     queue.waiting.push_back(change);
     queue.queued += 1;
     drop(queue);
@@ -367,8 +346,8 @@ async fn place(shared: &Shared, records: &RefCell<Vec<Option<Record>>>) -> Optio
 
 async fn send_batch(shared: &Rc<Shared>) {
     let count = shared.queue.borrow().waiting.len().min(BATCH_MAX);
-    let count = shared.queue.borrow().separable(count);
     let mut changes: Vec<Change> = shared.queue.borrow_mut().waiting.drain(..count).collect();
+    shared.queue.borrow_mut().waiting_size -= changes.iter().map(Change::size).sum::<u64>();
     let records = RefCell::new(changes.iter_mut().map(|change| change.record.take()).collect());
     let mut placing = std::pin::pin!(place(shared, &records));
     let mut sent_count = 0;
@@ -377,7 +356,7 @@ async fn send_batch(shared: &Rc<Shared>) {
             break failure;
         }
         // What was changed before the first stuck record need not wait for it.
-        let ready = take_placed(&shared.queue.borrow(), &mut records.borrow_mut()[sent_count..]);
+        let ready = take_placed(&mut records.borrow_mut()[sent_count..]);
         if !ready.is_empty() {
             sent_count += ready.len();
             let sent_at = monotonic();
@@ -393,9 +372,9 @@ async fn send_batch(shared: &Rc<Shared>) {
 }
 
 /// Takes the records before the first that is not appended yet.
-fn take_placed(queue: &Queue, records: &mut [Option<Record>]) -> Vec<Option<Record>> {
+fn take_placed(records: &mut [Option<Record>]) -> Vec<Option<Record>> {
     let placed = records.iter().take_while(|record| !matches!(record, Some(Record::New(..)))).count();
-    records[..queue.separable(placed)].iter_mut().map(Option::take).collect()
+    records[..placed].iter_mut().map(Option::take).collect()
 }
 
 fn stall(shared: &Rc<Shared>) {
@@ -421,13 +400,8 @@ async fn send_changes(
         Record::Placed(placed) => Ok(placed),
         Record::New(..) => Err(failure.clone().expect("its append has failed")),
     };
-    let mut records: Vec<_> = records.into_iter().map(|record| record.map(outcome)).collect();
+    let records: Vec<_> = records.into_iter().map(|record| record.map(outcome)).collect();
     let first = shared.queue.borrow().ended;
-    for at in (1..records.len()).rev().filter(|at| shared.queue.borrow().tied.contains(&(first + *at as u64 - 1))) {
-        if let Some(Err(error)) = &records[at] {
-            records[at - 1] = Some(Err(error.clone()));
-        }
-    }
     let cancelled_count = shared.queue.borrow().cancelled_to.saturating_sub(first);
     let mut steps = Vec::new();
     let mut sent = Vec::new();
@@ -473,15 +447,15 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
             done => done.ok_or_else(|| failure.clone()),
         };
         let mut queue = shared.queue.borrow_mut();
-        inodes.iter().for_each(|inode| count_down(&mut queue.of_inode, *inode));
-        if !queue.changes(inodes[0]) {
-            queue.removed.remove(&inodes[0]);
+        for inode in &inodes {
+            count_down(&mut queue.of_inode, *inode);
+            if !queue.changes(*inode) {
+                queue.removed.remove(inode);
+            }
         }
         if let Some(inode) = lease {
             count_down(&mut queue.of_lease, inode);
         }
-        let number = queue.ended;
-        queue.tied.remove(&number);
         queue.ended += 1;
         if let (Err(error), Some(lease)) = (&outcome, lease) {
             shared.options.log.line(format_args!("{}: a deferred change is lost: {error}", inodes[0]));
@@ -512,32 +486,6 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
 mod tests {
     use super::*;
     use cairn_wire::mds::SetAttr;
-
-    fn queue_of(steps: Vec<Step>) -> Queue {
-        let change =
-            |step| Change { changed_at: Timestamp::EPOCH, step, record: None, lease: None, end: Box::new(|_, _| ()) };
-        Queue { queued: steps.len() as u64, waiting: steps.into_iter().map(change).collect(), ..Queue::default() }
-    }
-
-    #[test]
-    fn a_renamed_file_commits_together_with_its_content_and_never_before_its_name_is_free() {
-        let parent = InodeId::ROOT;
-        let kind = cairn_wire::mds::InodeKind::File;
-        let create =
-            |inode, name: &str| Step::Create { parent, name: name.into(), inode, kind, mode: 0, uid: 0, gid: 0 };
-        let file = InodeId(5);
-        let mut queue = queue_of(vec![
-            create(InodeId(4), "other"),
-            create(file, "temporary"),
-            Step::SetAttr { inode: file, set: SetAttr::default(), record: None },
-            Step::Remove { parent, name: "removed".into(), inode: InodeId(3) },
-        ]);
-        assert!(!queue.rename_new_file(InodeId(3), b"final"));
-        assert!(!queue.rename_new_file(file, b"removed"));
-        assert!(queue.rename_new_file(file, b"final"));
-        assert_eq!(queue.waiting[1].step, create(file, "final"));
-        assert_eq!([1, 2, 3, 4].map(|count| queue.separable(count)), [1, 1, 1, 4]);
-    }
 
     #[test]
     fn a_truncation_or_unlink_that_waits_for_the_queue_ends_with_its_session() {

@@ -136,6 +136,9 @@ impl Access {
                 self.created.push((parent, Some(inode)));
             }
             Step::SetAttr { inode, .. } => self.follow([inode]),
+            Step::Rename { parent, inode, replaced, .. } => {
+                self.follow([parent, inode].into_iter().chain(replaced.map(|(inode, _)| inode)));
+            }
             Step::Remove { parent, inode, .. } | Step::RemoveUnchanged { parent, inode, .. } => {
                 self.follow([parent, inode])
             }

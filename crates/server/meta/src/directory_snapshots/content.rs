@@ -122,6 +122,9 @@ pub(crate) fn preserve_in(namespace: &mut NamespaceHandler<'_>, file: InodeId, l
         namespace.tx.put_inode(copy, &saved);
         namespace.layers().change_extras(VolumeId::of_inode(copy), |extras| extras.encoding = encoding);
         namespace.replace_content(file, copy, &saved, layer);
+        if remains {
+            layers::tails::note_inherited(namespace.tx, VolumeId::of_inode(copy));
+        }
     }
 }
 

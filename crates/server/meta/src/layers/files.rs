@@ -72,6 +72,7 @@ impl LayerHandler<'_> {
     pub(super) fn file_layer_call(&mut self, client: ClientId, request: FileLayerRequest) -> Answer {
         match request {
             FileLayerRequest::Get { file } => file_layers(self.tx, file),
+            FileLayerRequest::HasAppends { file } => super::tails::has_appends(self.tx, file),
             FileLayerRequest::Reserve { file, end } => self.reserve(client, file, end),
             FileLayerRequest::Clone { source, parent, name, basis } => {
                 self.namespace().clone_inode(client, source, parent, &name, Some(basis))
@@ -114,18 +115,6 @@ impl LayerHandler<'_> {
         }
         self.set_head(id, head);
         file_layers(self.tx, file)
-    }
-
-    /// Flags the file as possibly having stale data past EOF, because a writer of its head has died and a cut may
-    /// replace that head.
-    pub(super) fn note_stale_data_past_eof(&mut self, data: VolumeId) {
-        let mut head = layers::data_inode(self.tx, &self.sessions, data);
-        if let Some((id, mut file)) = head.lease.remains.then(|| file_of_head(self.tx, data)).flatten() {
-            file.lease.remains = true;
-            head.lease.remains = false;
-            self.tx.put_inode(id, &file);
-            self.tx.put_inode(InodeId(data.0), &head);
-        }
     }
 
     /// The lease of a data volume may have ended. If it is the head of a file without names, that file is freed.

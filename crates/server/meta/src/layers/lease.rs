@@ -72,7 +72,7 @@ impl LayerHandler<'_> {
         if let Some(((id, parent), child)) = merge {
             super::merge::adopt_blocks(self, id, parent, &child);
         }
-        self.note_stale_data_past_eof(data);
+        self.note_data_past_eof(data);
         if let (true, MdsReply::Lease(grant)) = (is_frozen, &mut answer) {
             // Readers tolerate one epoch above the one they know, because revoking an agent fences with that epoch.
             let mut inode = layers::data_inode(self.tx, &self.sessions, data);

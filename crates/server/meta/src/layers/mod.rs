@@ -14,6 +14,7 @@ pub(crate) mod merge;
 pub(crate) mod query;
 mod receive;
 pub(crate) mod snapshots;
+pub(crate) mod tails;
 
 pub(crate) use files::{capacity_for, whole_blocks};
 pub(crate) use merge::changed;

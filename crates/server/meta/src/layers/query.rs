@@ -42,6 +42,7 @@ pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: 
         }
         LayerRequest::SnapshotList { volume, after, limit } => snapshot_list(tx, *volume, after.as_ref(), *limit),
         LayerRequest::File(FileLayerRequest::Get { file }) => files::file_layers(tx, *file),
+        LayerRequest::File(FileLayerRequest::HasAppends { file }) => super::tails::has_appends(tx, *file),
         LayerRequest::Continuity { volume } => crate::volume::continuity::read(tx, *volume),
         LayerRequest::LongChains => reply(LayerReply::LongChains(super::long_chains::list(tx))),
         LayerRequest::LiveMergeGet { volume } => {

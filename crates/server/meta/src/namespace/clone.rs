@@ -98,6 +98,9 @@ impl NamespaceHandler<'_> {
         self.packs().set_pointer(id, pointer);
         if let Some(content) = content {
             self.replace_content(source, id, &inode, content.layer);
+            if content.remains {
+                layers::tails::note_inherited(self.tx, VolumeId::of_inode(id));
+            }
         }
         Ok(MdsReply::Attr(inode.attr(id)))
     }

@@ -14,7 +14,7 @@ use crate::tx::Tx;
 use crate::volume::leases;
 use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::small_files::{Step, StepDone, Written};
-use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode, SetAttr};
 
 pub(super) fn run(meta: &mut Meta, client: ClientId, now: Timestamp, step: Step) -> Result<StepDone, MdsError> {
     let reply = match step {
@@ -48,6 +48,22 @@ pub(super) fn run(meta: &mut Meta, client: ClientId, now: Timestamp, step: Step)
                 InodeKind::Directory => MdsRequest::Rmdir { parent, name },
                 _ => MdsRequest::Unlink { parent, name },
             };
+            return meta.execute(client, now, request).map(|_| StepDone::Removed);
+        }
+        Step::Rename { parent, name, inode, size, new_name, replaced } => {
+            let inode_at = |name| tree::entry(&meta.tx, parent, name).map(|entry| entry.inode);
+            if inode_at(&name) != Some(inode) {
+                return Err(posix(errno::ENOENT));
+            }
+            if meta.tx.inode(inode)?.size < size {
+                return Err(MdsError::Refused("the content of the renamed file was not stored".into()));
+            }
+            let is_changed =
+                |(file, ctime_ns)| has_changed(&meta.tx, &meta.sessions, client, file, Timestamp::from_nanos(ctime_ns));
+            if inode_at(&new_name) != replaced.map(|(file, _)| file) || replaced.is_some_and(is_changed) {
+                return Err(MdsError::Refused("another client has changed the new name since the rename".into()));
+            }
+            let request = MdsRequest::Rename { parent, name, new_parent: parent, new_name, mode: RenameMode::Replace };
             return meta.execute(client, now, request).map(|_| StepDone::Removed);
         }
     };

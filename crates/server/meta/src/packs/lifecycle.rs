@@ -20,7 +20,7 @@ use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, InodeId, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
-use cairn_wire::mds::small_files::{PACK_BIT, RECORD_SIZE_MAX, SmallFileReply, StorageClass, TreeId};
+use cairn_wire::mds::small_files::{PACK_BIT, SmallFileReply, StorageClass, TreeId, packed_size_max, record_size_max};
 use cairn_wire::mds::stripes::{Encoding, SealEffort};
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, SessionKind};
 
@@ -169,7 +169,7 @@ impl PackHandler<'_> {
         };
         let must_go = row.is_mixed || (garbage > 0 && self.upkeep.damage.has_losses() && is_damaged());
         let is_wasteful = must_go || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
-        let is_full = row.end + RECORD_SIZE_MAX > inode.size;
+        let is_full = row.end + record_size_max(packed_size_max(self.tx.level())) > inode.size;
         let has_job = row.job.is_some_and(|job| jobs::is_unfinished(self.tx, &self.sessions, job));
         if is_wasteful && !has_job && !config::on_hold(self.tx) {
             row.job = Some(self.jobs().queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));

@@ -187,6 +187,10 @@ pub(super) fn of_step(step: &Step) -> Need<'_> {
     match step {
         Step::Create { parent, .. } | Step::Remove { parent, .. } => on(*parent, Use),
         Step::RemoveUnchanged { parent, inode, .. } => Need::All(vec![on(*parent, Use), on(*inode, Use)]),
+        Step::Rename { parent, inode, replaced, .. } => {
+            let inodes = [*parent, *inode].into_iter().chain(replaced.map(|(inode, _)| inode));
+            Need::All(inodes.map(|inode| on(inode, Use)).collect())
+        }
         Step::SetAttr { inode, record: None, .. } => on(*inode, Use),
         Step::SetAttr { inode, record: Some(record), .. } => Need::File(FileNeed::Record(*inode, record.pointer.pack)),
     }
@@ -231,7 +235,9 @@ fn of_layer(request: &LayerRequest) -> Need<'_> {
         | SnapshotList { volume: Some(volume), .. }
         | Continuity { volume }
         | LiveMergeGet { volume }
-        | File(FileLayerRequest::Get { file: volume }) => Need::Owner(*volume, Read),
+        | File(FileLayerRequest::Get { file: volume } | FileLayerRequest::HasAppends { file: volume }) => {
+            Need::Owner(*volume, Read)
+        }
         Acquire { data, .. } | AcquireQuietly { data, .. } => Need::Lease(*data),
         AllocateReserved { data, .. } => Need::Data(*data),
         // Their other ids are only compared with those that the volume has.

@@ -193,6 +193,42 @@ fn a_late_unlink_spares_a_file_that_another_session_has_changed_or_is_writing() 
 }
 
 #[test]
+fn a_late_rename_replaces_only_the_file_that_it_names_and_only_with_its_content() {
+    let (mut world, late) = current_world();
+    for level in since::CURRENT_NAMES.0 + 1..=cairn_wire::mds::small_files::WIDE_BATCHES.0 {
+        world.call(late, MdsRequest::LevelRaise { level: cairn_types::Level(level) }).unwrap();
+    }
+    let record = take(&mut world, late);
+    let inode = packed(&mut world, late, "new", record);
+    let other = world.session();
+    let old_record = take(&mut world, other);
+    let old = packed(&mut world, other, "old", old_record);
+    let ctime_ns = world.attr(old).unwrap().ctime_ns;
+    let size = u64::from(record.pointer.len);
+    let parent = InodeId::ROOT;
+    let rename = |inode, size, replaced| Step::Rename {
+        parent,
+        name: "new".into(),
+        inode,
+        size,
+        new_name: "old".into(),
+        replaced,
+    };
+    let replaced = Some((old, ctime_ns));
+    for refused in [
+        rename(old, size, replaced),
+        rename(inode, size + 1, replaced),
+        rename(inode, size, None),
+        rename(inode, size, Some((old, ctime_ns - 1))),
+    ] {
+        assert!(matches!(step(&mut world, late, refused), StepDone::Refused(_)));
+    }
+    assert_eq!(step(&mut world, late, rename(inode, size, replaced)), StepDone::Removed);
+    let found = world.meta.query(&MdsRequest::Lookup { parent, name: "old".into() });
+    assert!(matches!(found, Ok(MdsReply::Attr(attr)) if attr.inode == inode));
+}
+
+#[test]
 fn a_pack_that_is_being_written_gets_the_replicas_of_its_file_and_a_compaction() {
     let (mut world, session) = current_world();
     world.server(4, 1 << 40);

@@ -8,7 +8,7 @@ use cairn_types::{Duration, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::ask::{self, Request};
 use cairn_wire::mds::file_layers::CloneBasis;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::small_files::{Content, Description, PACKED_SIZE_MAX, SmallFileRequest};
+use cairn_wire::mds::small_files::{Content, Description, LARGE_PACKED_SIZE_MAX, SmallFileRequest};
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsRequest};
 
 const COPY_TIME_MAX: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     pub(super) async fn finish_clone(&self, clone: Attr) -> Attr {
-        if clone.kind == InodeKind::File && (1..=PACKED_SIZE_MAX).contains(&clone.size) {
+        if clone.kind == InodeKind::File && (1..=LARGE_PACKED_SIZE_MAX).contains(&clone.size) {
             // The clone is complete without it.
             let _ = self.within(COPY_TIME_MAX, self.copy_record(clone.inode)).await;
         }

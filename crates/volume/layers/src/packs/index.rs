@@ -6,13 +6,10 @@ use cairn_stdx::checksum::crc32c;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::ask::small_files;
-use cairn_wire::mds::small_files::{
-    BATCH_MAX, PACK_BIT, Pointer, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, SmallFileRequest,
-};
+use cairn_wire::mds::small_files::{BATCH_MAX, PACK_BIT, Pointer, RECORD_HEADER_SIZE, SmallFileRequest};
 
-/// Bytes that are read at once. Any record fits.
+/// Bytes that are read at once, unless the first record has more.
 const READ_SIZE: u64 = 256 << 10;
-const _: () = assert!(READ_SIZE >= RECORD_SIZE_MAX);
 
 /// Indexes every pack that a recovery has left unindexed. Several clients may do that at once.
 ///
@@ -41,7 +38,12 @@ async fn next_records(
     pack: VolumeId,
     from: u64,
 ) -> Result<(Vec<(InodeId, Pointer)>, bool), Error> {
-    let bytes = reader.read_bytes(pack, from..from + READ_SIZE).await?;
+    let mut bytes = reader.read_bytes(pack, from..from + READ_SIZE).await?;
+    if let Some((_, first)) = record::decode_header(&bytes, pack, from as u32)
+        && first.record_size() > READ_SIZE
+    {
+        bytes = reader.read_bytes(pack, from..first.end()).await?;
+    }
     let mut records = Vec::new();
     let mut at = 0;
     // Sizes are multiples of 8, so the id of a key behind such a header is there too.

@@ -3,13 +3,21 @@
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::encryption::KeyId;
-use cairn_wire::mds::small_files::{PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE};
+use cairn_wire::mds::small_files::{LARGE_PACKED_SIZE_MAX, PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE};
 
-/// Kind and format version.
-const MAGIC: [u8; 8] = *b"CAIRNPK\x01";
+const MAGIC: [u8; 7] = *b"CAIRNPK";
 const HEADER_SIZE: usize = RECORD_HEADER_SIZE as usize;
 /// The bytes of a header before its own checksum.
 const FIELDS_SIZE: usize = HEADER_SIZE - 4;
+
+/// The format version of a record with so much content. None if no record has that much.
+fn version_of(len: u32) -> Option<u8> {
+    match u64::from(len) {
+        0 => None,
+        1..=PACKED_SIZE_MAX => Some(1),
+        len => (len <= LARGE_PACKED_SIZE_MAX).then_some(2),
+    }
+}
 
 /// It covers the place of the record too, so a header counts only where it was written.
 fn header_checksum(fields: &[u8], pack: VolumeId, offset: u32) -> [u8; 4] {
@@ -21,6 +29,7 @@ pub fn encode(file: InodeId, pointer: &Pointer, body: &[u8], out: &mut Vec<u8>) 
     assert_eq!(body.len(), pointer.body_size(), "a pointer has the length of its record");
     let start = out.len();
     out.extend(MAGIC);
+    out.push(version_of(pointer.len).expect("the content fits into a record"));
     out.extend(file.0.to_le_bytes());
     out.extend(pointer.stamp_ns.to_le_bytes());
     out.extend(pointer.len.to_le_bytes());
@@ -36,7 +45,8 @@ pub fn encode(file: InodeId, pointer: &Pointer, body: &[u8], out: &mut Vec<u8>) 
 /// For an encrypted record it also reads the id of the key, with which the body begins.
 pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(InodeId, Pointer)> {
     let (fields, checksum) = bytes.get(..HEADER_SIZE)?.split_at(FIELDS_SIZE);
-    let (file, rest) = fields.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    let (version, rest) = fields.strip_prefix(&MAGIC)?.split_first()?;
+    let (file, rest) = rest.split_first_chunk()?;
     let (stamp_ns, rest) = rest.split_first_chunk()?;
     let (len, rest) = rest.split_first_chunk()?;
     let (body_checksum, flags) = rest.split_first_chunk()?;
@@ -47,7 +57,7 @@ pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(Inode
     };
     let len = u32::from_le_bytes(*len);
     let stamp_ns = u64::from_le_bytes(*stamp_ns);
-    let is_valid = checksum == header_checksum(fields, pack, offset) && (1..=PACKED_SIZE_MAX).contains(&len.into());
+    let is_valid = checksum == header_checksum(fields, pack, offset) && version_of(len) == Some(*version);
     let pointer = Pointer { pack, offset, len, checksum: u32::from_le_bytes(*body_checksum), stamp_ns, key };
     is_valid.then_some((InodeId(u64::from_le_bytes(*file)), pointer))
 }
@@ -83,6 +93,17 @@ mod tests {
         let (pointer, bytes) = sample();
         assert_eq!(bytes, FIXTURE);
         assert_eq!(decode_header(FIXTURE, PACK, 48), Some((InodeId(7), pointer)));
+    }
+
+    #[test]
+    fn the_header_of_version_2_is_written_and_read_as_stored() {
+        let fixture = include_bytes!("../../tests/data/pack-header-2.bin");
+        let body = vec![7; LARGE_PACKED_SIZE_MAX as usize];
+        let pointer = Pointer { len: body.len() as u32, checksum: crc32c(&body), ..sample().0 };
+        let mut bytes = Vec::new();
+        encode(InodeId(7), &pointer, &body, &mut bytes);
+        assert_eq!(bytes[..HEADER_SIZE], fixture[..]);
+        assert_eq!(decode_header(fixture, PACK, 48), Some((InodeId(7), pointer)));
     }
 
     #[test]

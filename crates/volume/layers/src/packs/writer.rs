@@ -42,7 +42,7 @@ pub struct NewRecord {
 }
 
 impl NewRecord {
-    /// Takes 1 to [`cairn_wire::mds::small_files::PACKED_SIZE_MAX`] bytes, and encrypts them if the file has a key.
+    /// Takes 1 to [`cairn_wire::mds::small_files::packed_size_max`] bytes, and encrypts them if the file has a key.
     ///
     /// # Errors
     /// [`Error::Mds`] when this host does not have that key.
@@ -143,8 +143,11 @@ async fn serve(cluster: Cluster, class: PackClass, reserve: Reserve, mut request
     let mut open: Option<OpenPack> = None;
     let mut waiting: VecDeque<Request> = VecDeque::new();
     let mut failures = 0;
+    // Spare packs that are too full for the next record are kept meanwhile, or they would be offered again.
+    let mut passed = Vec::new();
     loop {
         if waiting.is_empty() {
+            passed.clear();
             let next = match open {
                 Some(_) => cluster.within(IDLE_TIME, requests.next()).await,
                 None => Some(requests.next().await),
@@ -158,6 +161,10 @@ async fn serve(cluster: Cluster, class: PackClass, reserve: Reserve, mut request
         }
         waiting.extend(std::iter::from_fn(|| requests.next().now_or_never().flatten()));
         let outcome = match open.take().filter(|pack| !pack.held.0.is_fenced()) {
+            Some(pack) if pack.writes == 0 && pack.end + waiting[0].0.pointer.record_size() > pack.size => {
+                passed.push(pack);
+                continue;
+            }
             Some(pack) => cluster.within(STALL_TIME, pack.append(&mut waiting)).await.unwrap_or(Ok(None)),
             None => OpenPack::take(&cluster, class, reserve).await.map(Some),
         };

@@ -70,6 +70,7 @@ pub mod files {
         FileLayerRequest => wrap;
         Get { file: VolumeId } -> FileLayers { MdsReply::Layer(LayerReply::File(layers)) => layers }
         Reserve { file: VolumeId, end: u64 } -> FileLayers { MdsReply::Layer(LayerReply::File(layers)) => layers }
+        HasAppends { file: VolumeId } -> bool { MdsReply::Layer(LayerReply::HasAppends(has_appends)) => has_appends }
         /// The reply is none if the basis does not hold.
         Clone { source: InodeId, parent: InodeId, name: Vec<u8>, basis: CloneBasis } -> Option<Attr> {
             MdsReply::Attr(attr) => Some(attr),

@@ -1,6 +1,7 @@
 //! Takes the size of a file from its replicas, after its last writer died or lost its lease (F8).
 //!
-//! Replicas store whole blocks, so the file is taken to end after its last byte that is not zero.
+//! Replicas store whole blocks, so the file is taken to end after its last byte that is not zero. Writers see to
+//! it that this is right ([`crate::ops::survival`]).
 
 use crate::Errno;
 use crate::backend::Volume;
@@ -21,14 +22,18 @@ impl Leases {
     pub(super) async fn recover_size(&self, inode: InodeId, volume: &dyn Volume) -> Result<(), Errno> {
         let recorded = volume.size();
         let extents = data_from(volume, recorded).await?;
-        let Some(size) = end_of_data(volume, &extents).await? else { return Ok(()) };
+        // Only zeros lie past the size from here on, so later readers need not look again.
+        let settled = SetAttr { remains_zeroed: true, ..SetAttr::default() };
+        let Some(size) = end_of_data(volume, &extents).await? else {
+            return self.ask_directly(ask::SetAttr { inode, set: settled }).await.map(drop);
+        };
         let added: u64 = extents.iter().map(|extent| extent.len - extent.len % BLOCK_SIZE_U64).sum();
         let stored = self.ask_directly(ask::GetAttr { inode }).await?;
         let set = SetAttr {
             grow_to: Some(size),
             allocated: Some((stored.allocated + added).min(size.next_multiple_of(BLOCK_SIZE_U64))),
             mtime_ns: Some(self.context.backend.wall_ns()),
-            ..SetAttr::default()
+            ..settled
         };
         self.ask_directly(ask::SetAttr { inode, set }).await?;
         volume.set_size(size);

@@ -6,7 +6,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
 use cairn_types::Reserve;
 use cairn_wire::mds::LeaseMode;
-use cairn_wire::mds::small_files::PACKED_SIZE_MAX;
+use cairn_wire::mds::small_files::packed_size_max;
 use std::rc::Rc;
 
 pub(super) struct SmallFile(pub Rc<Content>);
@@ -28,13 +28,14 @@ fn extents(size: u64, offset: u64, len: u64) -> BlockReply {
     BlockReply::Extents(both.into_iter().filter(|extent| extent.len > 0).collect())
 }
 
-/// True for a write that leaves no hole, in a file that stays small.
-fn fits(buffer: &[u8], op: &BlockOp) -> bool {
-    matches!(op, BlockOp::Write { offset, data, .. }
-        if *offset <= buffer.len() as u64 && offset + data.len() as u64 <= PACKED_SIZE_MAX)
-}
-
 impl Content {
+    /// True for a write that leaves no hole, in a file that stays small.
+    fn fits(&self, buffer: &[u8], op: &BlockOp) -> bool {
+        let size_max = packed_size_max(self.shared.level.get());
+        matches!(op, BlockOp::Write { offset, data, .. }
+            if *offset <= buffer.len() as u64 && offset + data.len() as u64 <= size_max)
+    }
+
     /// Carries an operation out if the present form allows it, and otherwise gives it back.
     fn try_submit(&self, op: BlockOp, done: BlockDone) -> Option<(BlockOp, BlockDone)> {
         let outcome = match (&mut *self.form.borrow_mut(), &op) {
@@ -50,7 +51,7 @@ impl Content {
             }
             (_, &BlockOp::Extents { offset, len }) => Some(Ok(extents(self.size.get(), offset, len))),
             (Form::Buffered(buffer), BlockOp::Write { offset, data, fua })
-                if fits(buffer, &op) && self.class.get().flatten().is_some() =>
+                if self.fits(buffer, &op) && self.class.get().flatten().is_some() =>
             {
                 let range = *offset as usize..*offset as usize + data.len();
                 buffer.resize(buffer.len().max(range.end), 0);
@@ -70,7 +71,7 @@ impl Content {
 
     /// Brings the content into a form that allows an operation.
     async fn prepare(&self, op: &BlockOp) -> Result<(), BlockError> {
-        let is_buffered = matches!(&*self.form.borrow(), Form::Buffered(buffer) if fits(buffer, op));
+        let is_buffered = matches!(&*self.form.borrow(), Form::Buffered(buffer) if self.fits(buffer, op));
         match op {
             BlockOp::Read { .. } => self.load().await.map(drop),
             _ if is_buffered && self.class().await.is_some() => Ok(()),
@@ -170,6 +171,10 @@ impl Volume for SmallFile {
 
     fn is_unleased(&self) -> bool {
         self.0.opened_as.is_some() && self.0.own_volume().is_none()
+    }
+
+    fn is_buffered(&self) -> bool {
+        matches!(&*self.0.form.borrow(), Form::Buffered(buffer) if !buffer.is_empty())
     }
 
     fn is_emptied_by_size(&self) -> bool {
