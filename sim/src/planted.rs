@@ -100,6 +100,7 @@ const fn on_files(bug: Planted) -> Planted {
     Planted { fsx: true, ..bug }
 }
 
+const FIRST_WRITES: (u64, u64) = Promise::FirstWritesOutliveTheMount.seeds();
 const PROJECTS: (u64, u64) = (crate::projects::SEEDS_FROM, 1);
 const PROJECT_FILES: (u64, u64) = (crate::sites::SEEDS_PROJECT_FILES_FROM, 4);
 /// All metadata servers are lost.
@@ -284,6 +285,9 @@ pub const PLANTED: &[Planted] = &[
     among(Promise::ClosedIsDurable.seeds(), exactly(bug("close_does_not_flush", Invariant::Files, 40))),
     among(Promise::DataBeforeSize.seeds(), exactly(bug("size_precedes_its_data", Invariant::Files, 40))),
     among(Promise::AppendsOutliveTheMount.seeds(), exactly(bug("appends_die_with_their_mount", Invariant::Files, 40))),
+    among(FIRST_WRITES, exactly(bug("small_files_die_with_their_mount", Invariant::Files, 40))),
+    among(FIRST_WRITES, exactly(bug("zeros_die_with_their_mount", Invariant::Files, 40))),
+    among(FIRST_WRITES, exactly(bug("clone_stays_inherited", Invariant::Files, 200))),
     among(Promise::LostLockStopsChanges.seeds(), exactly(bug("mount_outlives_its_lock", Invariant::Files, 40))),
     among(DISASTERS, exactly(bug("recovery_repeats_ids", Invariant::I21, 100))),
     among(Damage::LogEnd.seeds(), bug("store_forgets_dropped_log", Invariant::I10, 200)),

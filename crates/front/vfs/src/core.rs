@@ -22,6 +22,7 @@ use crate::metadata::MetadataCalls;
 use crate::ops::attr_cache::AttrCache;
 use crate::ops::dir::Directories;
 use crate::ops::stale_lookup::Retries;
+use crate::ops::survival::BulkWriters;
 use crate::ops::xattr::Xattrs;
 use crate::quotas::{QuotaRetries, Quotas};
 use crate::sharing::{Forwarder, GuestPages, LockFileOpens, LockFiles};
@@ -88,6 +89,8 @@ pub struct Handle {
     pub generation: u64,
     /// A lock that was taken through it ended with the session.
     pub has_lost_locks: Cell<bool>,
+    /// The thread that has written a small file through it.
+    pub buffered_by: Cell<Option<u32>>,
 }
 
 /// How a front end wants its files to behave.
@@ -144,6 +147,7 @@ pub struct Core {
     pub waits: Rc<Waits>,
     pub(crate) directories: Rc<Directories>,
     pub(crate) quotas: Quotas,
+    pub(crate) bulk_writers: BulkWriters,
     // These are last, so that the backend and then the files are dropped after all parts that use them.
     pub(crate) context: Rc<Context>,
     pub files: Rc<FileTable>,
@@ -282,6 +286,7 @@ impl Core {
             waits,
             directories,
             quotas: Quotas::default(),
+            bulk_writers: BulkWriters::default(),
         }
     }
 
@@ -369,6 +374,7 @@ impl Core {
         self.retries.expire();
         self.kernel_inodes.send_due_replies(now);
         self.attrs.expire();
+        self.bulk_writers.decay();
         for inode in self.dirty.inodes() {
             // One report at a time, or they would pile up during an outage of the metadata servers.
             if let Some(file) = self.files.get(inode).filter(|file| !file.attributes.is_updating()) {

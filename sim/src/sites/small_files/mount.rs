@@ -266,10 +266,15 @@ impl OpenFile<'_> {
     }
 
     pub async fn write(&self, offset: usize, data: &[u8]) -> Result<(), Errno> {
+        self.write_with(0, offset, data).await
+    }
+
+    /// `flags` are those of open(2).
+    pub async fn write_with(&self, flags: i32, offset: usize, data: &[u8]) -> Result<(), Errno> {
         let offset = offset as u64;
         let len = data.len();
         let data = Buf::copy_from(data);
-        let write = WriteArgs { offset, data, flags: 0, from_cache: false, caller: CALLER, kill_privileges: false };
+        let write = WriteArgs { offset, data, flags, from_cache: false, caller: CALLER, kill_privileges: false };
         self.call(format_args!("write {len} at {offset}"), |core, done| core.write(self.handle, write, done)).await?;
         self.mount.shared.ledger.work.update(|(writes, reads)| (writes + 1, reads));
         Ok(())

@@ -96,6 +96,7 @@ impl HandleTable {
             opener,
             generation,
             has_lost_locks: Cell::new(false),
+            buffered_by: Cell::new(None),
         };
         self.insert_as(number, handle);
         number

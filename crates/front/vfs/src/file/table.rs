@@ -35,7 +35,7 @@
 //!   next lease tries again.
 //! - F7: a size is sent to the metadata servers only after the changes before it are durable.
 //! - F8: the first exclusive lease after a dead writer extends the file over what that writer has appended, before it
-//!   serves any operation.
+//!   serves any operation. What it could not find is reported before the write returns ([`crate::ops::survival`]).
 
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};

@@ -72,6 +72,7 @@ fn restore_file(core: &Core, saved: &FileState) -> Rc<File> {
 fn restore_handle(core: &Core, file: &Rc<File>, saved: &HandleState) {
     core.leases.add_handle(file, saved.writer);
     let handle = Handle {
+        buffered_by: Cell::new(None),
         file: Rc::clone(file),
         writer: saved.writer,
         direct: saved.direct,

@@ -172,6 +172,9 @@ impl Core {
         operation::start(self, done, async move |core| {
             let handle = core.handles.get_unfenced(number)?;
             let file = &handle.file;
+            if let Some(thread) = handle.buffered_by.take() {
+                core.bulk_writers.add_point(thread);
+            }
             // What a guest forwards is durable already.
             let has_unflushed = handle.writer && file.is_exclusive() && file.writes.needs_flush();
             if has_unflushed && !core.backend.defers_closes() && !planted!("close_does_not_flush") {

@@ -14,6 +14,7 @@ pub(crate) mod setattr;
 pub mod space;
 pub mod stale_lookup;
 pub mod subdirectory;
+pub(crate) mod survival;
 pub(crate) mod unlink;
 pub mod unnamed;
 pub(crate) mod write;

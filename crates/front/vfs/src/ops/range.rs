@@ -7,6 +7,7 @@ use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
 use crate::operation::{self, until};
 use crate::ops::read::read_here;
+use crate::ops::survival;
 use crate::sharing::message::FileAction;
 use crate::sharing::{FORWARD, forward};
 use crate::{Errno, quotas, snapshots};
@@ -76,7 +77,8 @@ impl Core {
 }
 
 async fn allocate_here(core: &Rc<Core>, number: u64, offset: u64, len: u64, mode: i32) -> Result<(), Errno> {
-    let file = &core.handles.get_for_io(number)?.file;
+    let handle = core.handles.get_for_io(number)?;
+    let file = &handle.file;
     if file.protection.flags() != 0 {
         return Err(Errno::EPERM);
     }
@@ -110,7 +112,8 @@ async fn allocate_here(core: &Rc<Core>, number: u64, offset: u64, len: u64, mode
         file.range_punched(if punches { inside } else { 0 }, core.backend.wall());
     }
     core.dirty.note_grown(file, if keeps_size { 0 } else { end });
-    Ok(())
+    let hides_end = end >= file.size() && !file.attributes.is_size_stored();
+    survival::secure(core, &handle, None, hides_end).await
 }
 
 async fn seek_here(core: &Core, file: &Rc<File>, mut offset: u64, data: bool, caller: Caller) -> Result<u64, Errno> {
@@ -142,7 +145,8 @@ async fn seek_here(core: &Core, file: &Rc<File>, mut offset: u64, data: bool, ca
 
 async fn copy(core: &Rc<Core>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller) -> Result<u32, Errno> {
     let source = &core.handles.get_for_io(from.handle)?.file;
-    let target = &core.handles.get_for_io(to.handle)?.file;
+    let handle = core.handles.get_for_io(to.handle)?;
+    let target = &handle.file;
     if target.protection.flags() != 0 {
         return Err(Errno::EPERM);
     }
@@ -165,13 +169,15 @@ async fn copy(core: &Rc<Core>, from: CopyEnd, to: CopyEnd, len: u64, caller: Cal
             return Err(Errno::EIO);
         }
         let count = data.len() as u64;
+        let hides_end = survival::hides_end(target, to.offset + copied, &data);
         let op = BlockOp::Write { offset: to.offset + copied, data, fua: false };
         match (count, copied) {
-            (0, _) => {}
+            (0, _) => return Ok(0),
             // Only the first piece waits for free space.
             (_, 0) => core.io.write(target, op, caller).await?,
             _ => core.io.change(target, op).await?,
         }
+        survival::secure(core, &handle, Some(caller), hides_end).await?;
         Ok(count)
     };
     let mut copied = 0;

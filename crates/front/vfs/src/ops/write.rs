@@ -8,6 +8,7 @@ use crate::operation::until;
 use crate::ops::file::WriteArgs;
 use crate::ops::flags::{APPEND_ONLY, IMMUTABLE};
 use crate::ops::privileges::{self, SetIdBits};
+use crate::ops::survival;
 use crate::sharing::message::FileAction;
 use crate::sharing::{FORWARD, forward};
 use crate::{Errno, quotas};
@@ -119,7 +120,7 @@ async fn write_here(core: &Rc<Core>, number: u64, file: &Rc<File>, write: &Write
         core.notifier.invalidate(file.inode, true, Box::new(|| ()));
     }
 
-    let stored = store(core, file, offset, write).await;
+    let stored = store(core, &handle, offset, write).await;
 
     // Linux invalidates the pages of a direct write before it sends the write, but not afterwards, so a page that is
     // read in between keeps the old data. A large write arrives in pieces, so recent reads count too.
@@ -130,7 +131,9 @@ async fn write_here(core: &Rc<Core>, number: u64, file: &Rc<File>, write: &Write
     stored.map(|()| len as u32)
 }
 
-async fn store(core: &Core, file: &Rc<File>, offset: u64, write: &WriteArgs) -> Result<(), Errno> {
+async fn store(core: &Core, handle: &Handle, offset: u64, write: &WriteArgs) -> Result<(), Errno> {
+    let file = &handle.file;
+    let hides_end = survival::hides_end(file, offset, &write.data);
     let is_durable = write.flags & libc::O_DSYNC != 0;
     if is_durable {
         file.expect_overwrites(Overwrites::AfterSync);
@@ -139,7 +142,7 @@ async fn store(core: &Core, file: &Rc<File>, offset: u64, write: &WriteArgs) -> 
     let data = if write.from_cache { file.sharing.merge_guest_writes(offset, data) } else { data };
     core.io.write(file, BlockOp::Write { offset, data, fua: is_durable }, write.caller).await?;
     if is_durable {
-        core.leases.sync_attributes(file, write.flags & libc::O_SYNC != libc::O_SYNC).await?;
+        return core.leases.sync_attributes(file, write.flags & libc::O_SYNC != libc::O_SYNC).await;
     }
-    Ok(())
+    survival::secure(core, handle, (!write.appends()).then_some(write.caller), hides_end).await
 }

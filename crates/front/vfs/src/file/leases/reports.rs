@@ -39,6 +39,12 @@ impl Leases {
         sent.and(self.commit(file, Commit::Report).await)
     }
 
+    /// Commits the size of a file that stays open. Its other changes of attributes may still be deferred afterwards.
+    pub async fn store_size(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+        let sent = self.send_report(file).await;
+        sent.and(self.commit(file, Commit::Data).await)
+    }
+
     /// As [`Self::store_attributes`], and durably. With `data_only`, as for fdatasync(2), only a new size needs a
     /// report, so overwrites continue during an outage of the metadata servers.
     pub async fn sync_attributes(self: &Rc<Self>, file: &Rc<File>, data_only: bool) -> Result<(), Errno> {
