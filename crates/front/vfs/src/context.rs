@@ -18,6 +18,7 @@ pub(crate) struct Context {
     pub id: u64,
     now_tick: Cell<u64>,
     write_losses: Cell<u64>,
+    has_unsynced_loss: Cell<bool>,
     stays_read_only: Cell<bool>,
     has_lost_lock: Cell<bool>,
 }
@@ -31,6 +32,7 @@ impl Context {
             id,
             now_tick: Cell::default(),
             write_losses: Cell::default(),
+            has_unsynced_loss: Cell::default(),
             stays_read_only: Cell::default(),
             has_lost_lock: Cell::default(),
         })
@@ -80,6 +82,15 @@ impl Context {
     /// Records that unflushed writes may have been lost.
     pub fn count_write_loss(&self) {
         self.write_losses.set(self.write_losses.get() + 1);
+    }
+
+    /// Makes the next syncfs(2) fail, because a file with unflushed writes has lost them or its lease.
+    pub fn note_unsynced_loss(&self) {
+        self.has_unsynced_loss.set(true);
+    }
+
+    pub fn take_unsynced_loss(&self) -> bool {
+        self.has_unsynced_loss.take()
     }
 
     /// True if a stateless front end has lost a lease or its session since [`Self::write_losses`] was `losses`. The

@@ -29,7 +29,9 @@ impl FileIo {
     pub async fn prepare_change(self: &Rc<Self>, file: &Rc<File>, writer: Option<Caller>) -> Result<(), Errno> {
         loop {
             let fences = file.fences.get();
-            if file.writes.is_truncating() {
+            if self.context.is_read_only() {
+                return Err(Errno::EROFS);
+            } else if file.writes.is_truncating() {
                 until(|then| file.writes.wait_for_truncations(then)).await;
                 if file.fences.get() != fences {
                     return Err(Errno::EIO);
@@ -61,7 +63,7 @@ impl FileIo {
     pub async fn zero_stale_tail(&self, file: &Rc<File>) {
         assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
-        if !file.is_exclusive() || !file.writes.take_stale_tail() {
+        if !file.is_exclusive() || self.context.is_read_only() || !file.writes.take_stale_tail() {
             return;
         }
         let offset = file.coming_end();

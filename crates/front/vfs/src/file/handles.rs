@@ -80,7 +80,7 @@ impl HandleTable {
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let direct = flags & libc::O_DIRECT != 0;
         let fences = Cell::new(file.fences.get());
-        let losses = Cell::new(file.writes.losses());
+        let losses = Cell::new(file.writes.told_losses());
         let opened_after = file.fences.get();
         let used = Cell::new(false);
         let opener = Cell::new(0);

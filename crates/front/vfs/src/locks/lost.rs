@@ -19,14 +19,17 @@ impl Locks {
         }
         for lock in &table.0 {
             let Some(handle) = self.handles.all().get(&lock.handle).cloned() else { continue };
-            if !handle.has_lost_locks.replace(true) {
+            handle.has_lost_locks.set(true);
+            let mut lost = self.lost.borrow_mut();
+            let lost = lost.entry(inode).or_default();
+            if lost.0.iter().all(|known| known.handle != lock.handle) {
                 self.context.log.line(format_args!(
                     "{inode}: process {} has lost its lock; this mount refuses all changes until that lock is released \
                      or its file is closed",
                     lock.pid
                 ));
             }
-            self.lost.borrow_mut().entry(inode).or_default().insert(*lock);
+            lost.insert(*lock);
             self.context.set_has_lost_lock(!planted!("mount_outlives_its_lock"));
         }
     }

@@ -178,11 +178,15 @@ impl Core {
             // What a guest forwards is durable already.
             let has_unflushed = handle.writer && file.is_exclusive() && file.writes.needs_flush();
             if has_unflushed && !core.backend.defers_closes() && !planted!("close_does_not_flush") {
-                core.io.flush(file).await?;
+                core.io.flush(file).await.inspect_err(|_| _ = file.writes.tell_losses())?;
             }
             until(|then| core.blocks.count_at_close(file, then)).await;
             core.leases.store_attributes(file).await?;
-            if handle.writer && handle.losses.get() != file.writes.losses() { Err(Errno::EIO) } else { Ok(()) }
+            if handle.writer && handle.losses.get() != file.writes.losses() {
+                file.writes.tell_losses();
+                return Err(Errno::EIO);
+            }
+            Ok(())
         });
     }
 
@@ -237,7 +241,8 @@ impl Core {
                 }
                 outcome = outcome.and(flushes.ended().await.unwrap_or(Err(Errno::EIO)));
             }
-            outcome.and(completion(|done| core.backend.commit(InodeId::ROOT, Commit::Barrier, done)).await)
+            outcome = outcome.and(completion(|done| core.backend.commit(InodeId::ROOT, Commit::Barrier, done)).await);
+            if core.context.take_unsynced_loss() { Err(Errno::EIO) } else { outcome }
         });
     }
 
@@ -246,6 +251,7 @@ impl Core {
             Ok(()) => self.leases.sync_attributes(file, data_only).await,
             failed => failed,
         };
+        let synced = if file.writes.tell_losses() { Err(Errno::EIO) } else { synced };
         self.snapshots.attempts.take_failure(file.inode).map_or(synced, Err)
     }
 

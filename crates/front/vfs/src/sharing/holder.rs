@@ -80,6 +80,7 @@ impl Core {
             file.is_exclusive()
                 && !file.lease.is_invalidating()
                 && file.handles.writers() > file.sharing.guest_requests()
+                && !self.leases.has_only_barred_writers(file)
         };
         let Some(file) = self.files.get(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());

@@ -43,7 +43,12 @@ impl Leases {
         match error {
             BlockError::LostWrites => {
                 self.context.count_write_loss();
+                self.context.note_unsynced_loss();
                 file.writes.note_loss(losses);
+                if self.context.settings.is_stateless {
+                    // Its clients learn of it through their write verifier.
+                    file.writes.tell_losses();
+                }
             }
             BlockError::Fenced | BlockError::Closed => self.on_lost(file, volume),
             _ => {}
@@ -86,7 +91,7 @@ impl Leases {
             if result.is_err() || this.context.backend.session() != Some(session) {
                 this.lose_inherited(&file);
             }
-            this.finish_acquire(&file, mode, result);
+            this.on_opened(file, mode, result);
             then();
         };
         self.context.backend.open_leased(volume, mode, Box::new(finish));
@@ -114,6 +119,7 @@ impl Leases {
     /// If the file has unflushed writes, makes the next flush check whether they have survived.
     fn doubt_unflushed_writes(&self, file: &File) {
         if file.writes.needs_flush() {
+            self.context.note_unsynced_loss();
             self.add_doubt(file.inode);
         }
     }

@@ -174,6 +174,11 @@ impl Leases {
         }));
     }
 
+    /// Writers from before a lost lock cannot write, so they must not keep the file from other mounts.
+    pub fn has_only_barred_writers(&self, file: &File) -> bool {
+        self.context.is_read_only() && file.handles.new_writers() == 0
+    }
+
     fn on_recall(self: &Rc<Self>, file: &Rc<File>, recalled: &Rc<dyn Volume>, wanted: LeaseMode) {
         let Some(mode) = file.lease.mode().filter(|_| file.lease.is_of(recalled)) else { return };
         if mode == LeaseMode::Shared && wanted == LeaseMode::Shared {
@@ -182,7 +187,10 @@ impl Leases {
         file.lease.note_recall();
         // Under a shared lease the only writers are former guests, which cache nothing.
         let has_guests = self.context.settings.shared || self.lock_files.contains(file.inode);
-        if file.handles.writers() == 0 || (mode == LeaseMode::Shared && has_guests) {
+        if file.handles.writers() == 0
+            || self.has_only_barred_writers(file)
+            || (mode == LeaseMode::Shared && has_guests)
+        {
             self.begin_release(file, ReleaseReason::Contended);
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();

@@ -27,6 +27,7 @@ pub(crate) struct Writes {
     answered: Cell<u64>,
     flushed: Cell<u64>,
     losses: Cell<u64>,
+    told_losses: Cell<u64>,
 }
 
 pub(crate) struct WriteInFlight<'a> {
@@ -156,6 +157,16 @@ impl Writes {
     /// How often a flush has reported lost writes.
     pub fn losses(&self) -> u64 {
         self.losses.get()
+    }
+
+    /// How many of the losses some program has heard of. A new handle reports the others, as on Linux.
+    pub fn told_losses(&self) -> u64 {
+        self.told_losses.get()
+    }
+
+    /// Returns true if no program had heard of the last loss.
+    pub fn tell_losses(&self) -> bool {
+        self.told_losses.replace(self.losses()) != self.losses()
     }
 
     /// Concurrent flushes report the same loss, so each passes the count at which it began.

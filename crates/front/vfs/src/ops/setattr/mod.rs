@@ -119,6 +119,9 @@ pub(crate) async fn update(core: &Core, inode: InodeId, set: SetAttr) -> Result<
 /// Sets the size under the exclusive lease. What lies past a smaller size is zeroed first: the metadata servers drop
 /// whole chunks only, and a later growth must find zeros.
 async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences: u64) -> Result<Stat, Errno> {
+    if core.context.is_read_only() {
+        return Err(Errno::EROFS);
+    }
     let losses = core.context.write_losses();
     // The lease is kept until the new size is stored.
     let _writer = core.leases.count_writer(file);
@@ -139,6 +142,7 @@ async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences:
     check_lease()?;
     let is_emptied = size == 0 && file.held(LeaseMode::Exclusive).is_some_and(|volume| volume.is_emptied_by_size());
     if !is_emptied {
+        let lost_writes = file.writes.losses();
         // The range covers the writes in flight, so the discard waits for them. Otherwise they could land after the
         // truncation.
         let end = file.coming_end();
@@ -148,6 +152,9 @@ async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences:
         }
         // That includes the discard, or the next opener could take the old data for appends.
         core.leases.flush_before_size(file).await?;
+        if size < end && file.writes.losses() != lost_writes {
+            return Err(Errno::EIO);
+        }
     }
 
     let dirty = core.dirty.take_update(file);
