@@ -18,6 +18,7 @@ pub use read_locks::ReadLocks;
 pub use recall::{ForeignLocks, Obstacle, Recall};
 pub use table::{Lock, LockRecord, Span, Table};
 
+use crate::backend::Commit;
 use crate::context::Context;
 use crate::core::{Core, Done};
 use crate::file::handles::HandleTable;
@@ -185,6 +186,11 @@ impl Locks {
     pub fn lock(self: &Rc<Self>, inode: InodeId, wanted: Lock, waiter: Option<u32>, done: Done<()>) {
         self.listen_for_lock_recalls();
         self.on_locks(inode, done, async move |this: &Rc<Self>, locks: &FileLocks| {
+            // While its creation is deferred, another mount can put another file under the same name, and lock that.
+            let backend = &this.context.backend;
+            if backend.defers_closes() && backend.uncommitted_inodes().contains(&inode) {
+                completion(|done| backend.commit(inode, Commit::Data, done)).await?;
+            }
             let outcome = this.wait_for_lock(inode, locks, wanted, waiter.map(Signals::of)).await;
             this.waits_for.borrow_mut().remove(&wanted.owner);
             outcome?;
