@@ -130,7 +130,10 @@ fn a_file_is_cloned_while_it_is_written_and_after_its_mount_is_killed() {
     });
     done(&cluster, "clone log d");
     let found = fs::read(dir.join("log")).expect("read");
-    assert!(records(&found) >= synced.into_inner() && fs::read(dir.join("d")).expect("read") == found);
+    assert!(records(&found) >= written.into_inner(), "answered writes are lost");
+    // The clone was made before any mount had recovered the size.
+    let clone = fs::read(dir.join("d")).expect("read");
+    assert!(records(&clone) >= synced.into_inner() && found.starts_with(&clone));
     for (name, count) in counts {
         assert_eq!(records(&fs::read(dir.join(name)).expect("read")), count);
     }

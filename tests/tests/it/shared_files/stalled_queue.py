@@ -12,7 +12,8 @@ mount = pathlib.Path(sys.argv[2])
 server = int(sys.argv[3])
 home = mount / "home"
 scratch = mount / "scratch/job"
-BLOCK = b"x" * 100_000
+# Too large for a pack.
+BLOCK = b"x" * 1_100_000
 
 home.mkdir()
 scratch.parent.mkdir()
