@@ -295,7 +295,8 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         write(&core, handle);
         world.expect(&["write"]).await;
         world.has_met_snapshots.set(true);
-        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "flush", "resize"], &["resize"], &["zero"], &[]];
+        let changes: [&[Step]; 5] =
+            [&["write", "write"], &["zero", "flush", "resize"], &["resize"], &["zero"], &["report"]];
         for (kind, steps) in changes.into_iter().enumerate() {
             core.release(handle);
             core.leases.release_if_closed(&core.files.get_or_insert(FILE));
@@ -336,6 +337,9 @@ fn a_close_and_a_sync_of_the_mount_flush_before_they_report_and_fail_after_a_los
             assert_eq!(sync().await, Err(Errno::EIO));
             let fsync = async || completion(|done| core.fsync(handle, false, done)).await;
             assert_eq!([fsync().await, fsync().await], [Err(Errno::EIO), Ok(())]);
+            // As on Linux, syncfs(2) tells of a loss once, whoever else has heard of it.
+            let untold = if is_close { Err(Errno::EIO) } else { Ok(()) };
+            assert_eq!(completion(|done| core.sync_all(done)).await, untold);
             world.steps.take();
         }
     });
