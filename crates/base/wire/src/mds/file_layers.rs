@@ -47,7 +47,7 @@ pub enum FileLayerRequest {
     /// Creates a copy of an inode. That of a directory is empty. Answered by [`super::MdsReply::Attr`], or by
     /// [`super::layers::LayerReply::Busy`] when the basis does not hold any more.
     Clone { source: InodeId, parent: InodeId, name: Vec<u8>, basis: CloneBasis },
-    /// Whether the data past the end of a file is its own, from a writer that died. That of a clone may be its source's.
+    /// Whether the data past the end of a file is its own, from a writer that died. A clone's may be inherited.
     /// Answered by [`super::layers::LayerReply::HasAppends`].
     HasAppends { file: VolumeId },
 }

@@ -1,6 +1,6 @@
 //! Lets a change that has returned outlive its mount (F8).
 //!
-//! The next opener finds most writes on the replicas. It cannot find the buffer of a small file, or an end that consists
+//! The next opener finds most writes on the replicas. It cannot find the buffer of a small file, or an end made
 //! of zeros. So those are reported before the call returns, at the cost of a commit.
 //!
 //! That would halve the speed of a program that unpacks or copies in bulk, and which learns of a loss from its `close`

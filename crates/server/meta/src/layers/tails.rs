@@ -1,6 +1,6 @@
 //! Whose data lies past the end of a file with layers.
 //!
-//! The flag `remains` of its inode says that there may be some. It is what a dead writer has appended, unless the file is
+//! The flag `remains` of its inode says that there may be some. A dead writer has appended it, unless the file is
 //! a clone that nobody has written yet: then it is what its source was given after the size was taken.
 
 use super::files::{file_inode, file_of_head};
