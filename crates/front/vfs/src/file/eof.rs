@@ -8,7 +8,7 @@ use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
 use crate::operation::{self, Guard, until};
 use cairn_env::block::BlockOp;
-use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
+use cairn_wire::mds::{LeaseMode, SetAttr, ask};
 use std::rc::Rc;
 
 /// Holds the other changes of a file back.
@@ -29,7 +29,9 @@ impl FileIo {
     pub async fn prepare_change(self: &Rc<Self>, file: &Rc<File>, writer: Option<Caller>) -> Result<(), Errno> {
         loop {
             let fences = file.fences.get();
-            if file.writes.is_truncating() {
+            if self.context.is_read_only() {
+                return Err(Errno::EROFS);
+            } else if file.writes.is_truncating() {
                 until(|then| file.writes.wait_for_truncations(then)).await;
                 if file.fences.get() != fences {
                     return Err(Errno::EIO);
@@ -61,7 +63,7 @@ impl FileIo {
     pub async fn zero_stale_tail(&self, file: &Rc<File>) {
         assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
-        if !file.is_exclusive() || !file.writes.take_stale_tail() {
+        if !file.is_exclusive() || self.context.is_read_only() || !file.writes.take_stale_tail() {
             return;
         }
         let offset = file.coming_end();
@@ -69,8 +71,8 @@ impl FileIo {
         let op = BlockOp::WriteZeroes { offset, len: FILE_SIZE_MAX - offset, fua: true };
         if self.run(file, LeaseMode::Exclusive, op).await.is_ok() && file.fences.get() == fences {
             let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
-            // If this fails, the next lease merely zeroes the range again.
-            self.mds.call(MdsRequest::SetAttr { inode: file.inode, set }, |_| ());
+            // Until this has committed, what is appended to a clone would pass for what it has inherited (F8).
+            let _ = self.mds.answer(ask::SetAttr { inode: file.inode, set }).await;
         }
     }
 }
