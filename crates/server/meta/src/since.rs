@@ -69,3 +69,5 @@ pub const QOS: Level = Level(6);
 pub const RISKS: Level = Level(6);
 /// Limited hosts record which guests have their volumes.
 pub const CLAIMS: Level = Level(7);
+/// A directory with snapshots may be below another.
+pub const NESTED_ROOTS: Level = Level(7);

@@ -121,8 +121,6 @@ fn snapshots_of_a_directory_are_taken_listed_restored_from_and_deleted() {
         (format!("create {root} monday"), "already"),
         (format!("create {root} a/b"), "a snapshot name has"),
         (format!("create {root} .."), "cannot be named"),
-        (format!("create {root}/tree inner"), "cannot be nested"),
-        (format!("create {above} outer"), "cannot be nested"),
         (format!("show {root} sunday"), "has no snapshot"),
         (format!("restore {root} monday tree/none"), "does not exist in the snapshot"),
         (format!("restore {root} monday tree --overwrite"), "only a file can overwrite a file"),

@@ -6,6 +6,7 @@ use crate::directory_quotas;
 use crate::layers::snapshots::check_name_syntax;
 use crate::namespace::tree;
 use crate::nodes::sessions::{Sessions, session_alive};
+use crate::since;
 use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::SessionState;
@@ -80,7 +81,7 @@ pub(super) fn begin(tx: &mut Tx, requester: ClientId, directory: InodeId, path: 
     if others.contains(&directory) || others.len() >= ATTEMPTS_MAX {
         return reply(Reply::Busy);
     }
-    if !tx.snapshots.has_snapshots(directory) {
+    if tx.level() < since::NESTED_ROOTS && !tx.snapshots.has_snapshots(directory) {
         refuse_if_nested(tx, directory, &others)?;
     }
     directory_quotas::ensure(tx, directory, path)?;
@@ -106,7 +107,7 @@ fn refuse_if_nested(tx: &Tx, directory: InodeId, pending: &[InodeId]) -> Result<
             continue;
         };
         return Err(MdsError::Refused(format!(
-            "{}, which is {place} this directory, has snapshots, and directories with snapshots cannot be nested",
+            "{}, which is {place} this directory, has snapshots; they can be nested once the upgrade is finalized",
             root_name(tx, *root)
         )));
     }

@@ -420,6 +420,10 @@ impl fmt::Display for Report {
                 volume.redundancy
             )?;
         }
+        if self.nameless.iter().any(|volume| !volume.block_volume) {
+            writeln!(f, "If any of these files was a block volume, give its number with --block-volumes.")?;
+            writeln!(f, "Others may hold S3 objects that were written after the backup; those cannot be read.")?;
+        }
         if !self.unknown_sizes.is_empty() {
             writeln!(f, "Block volumes whose size is unknown:")?;
         }

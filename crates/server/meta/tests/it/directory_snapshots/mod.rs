@@ -43,6 +43,14 @@ impl Site {
         Self { world, admin, top }
     }
 
+    fn with_nested_roots() -> Self {
+        let mut site = Self::new();
+        for level in (since::DIRECTORY_SNAPSHOTS.0 + 1..=since::NESTED_ROOTS.0).map(Level) {
+            site.call(site.admin, MdsRequest::LevelRaise { level }).unwrap();
+        }
+        site
+    }
+
     fn call(&mut self, session: ClientId, request: MdsRequest) -> Answer {
         let answer = self.world.call(session, request);
         self.world.meta.check();
@@ -77,7 +85,11 @@ impl Site {
 
     /// Takes a snapshot while nobody writes.
     fn snapshot(&mut self, name: &str) -> SnapshotId {
-        let id = self.begin(self.top, name).unwrap();
+        self.snapshot_of(self.top, name)
+    }
+
+    fn snapshot_of(&mut self, directory: InodeId, name: &str) -> SnapshotId {
+        let id = self.begin(directory, name).unwrap();
         loop {
             match self.take(id) {
                 Progress::Counting(_) => self.world.tick(1),
@@ -354,7 +366,7 @@ fn a_snapshot_adds_nothing_for_files_that_stay_or_that_come_and_go() {
 }
 
 #[test]
-fn bad_names_nested_roots_and_too_many_snapshots_are_refused() {
+fn bad_names_too_many_snapshots_and_nested_roots_at_an_old_level_are_refused() {
     let mut site = Site::new();
     let inner = site.world.make(site.admin, site.top, "inner", InodeKind::Directory).unwrap().inode;
     for name in ["", ".", "..", "a/b", "a\n", &"x".repeat(201)] {

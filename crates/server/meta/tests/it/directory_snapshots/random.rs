@@ -38,9 +38,9 @@ fn live_tree(site: &Site, top: InodeId) -> Tree {
     tree
 }
 
-fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
+fn tree_of(site: &Site, root: InodeId, snapshot: SnapshotId) -> Tree {
     let mut tree = Tree::new();
-    let mut pages = vec![(site.top, 0)];
+    let mut pages = vec![(root, 0)];
     while let Some((inode, cookie)) = pages.pop() {
         let page = site.ask(Request::ReadDir { snapshot, inode, cookie, limit: 2 });
         let Ok(Reply::Entries { entries, next }) = page else { panic!("{page:?}") };
@@ -59,7 +59,7 @@ fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
 }
 
 /// Whatever differs between the two trees is listed, or lies in a new directory.
-fn check_changes(site: &Site, from: &SnapshotId, old: &Tree, to: &SnapshotId, new: &Tree) {
+fn check_changes(site: &Site, root: InodeId, from: &SnapshotId, old: &Tree, to: &SnapshotId, new: &Tree) {
     let mut listed = Vec::new();
     let mut from_key = Some(Vec::new());
     while let Some(after) = from_key {
@@ -69,7 +69,7 @@ fn check_changes(site: &Site, from: &SnapshotId, old: &Tree, to: &SnapshotId, ne
         listed.extend(changes);
         from_key = next;
     }
-    let has = |tree: &Tree, inode: InodeId| inode == site.top || tree.values().any(|(attr, ..)| attr.inode == inode);
+    let has = |tree: &Tree, inode: InodeId| inode == root || tree.values().any(|(attr, ..)| attr.inode == inode);
     for key @ (parent, name) in old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)) {
         let [before, after] = [old, new].map(|tree| tree.get(key).map(|(attr, ..)| attr.inode));
         let expected = match before.filter(|_| before == after) {
@@ -131,39 +131,62 @@ fn change(site: &mut Site, rng: &mut Rng) {
     _ = site.call(site.admin, request);
 }
 
-#[test]
-pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
+/// Takes and deletes snapshots of `roots` amid changes.
+fn compare_snapshots(mut site: Site, roots: &[InodeId], seed: u64) {
     // Pages and sweeps then have three rows.
     cairn_stdx::planted::set_small_limits(true);
-    for seed in 0..6 {
-        let mut site = Site::new();
-        let mut rng = Rng::new(seed);
-        let mut copies: Vec<(SnapshotId, Tree)> = Vec::new();
-        for step in 0..500 {
-            match rng.below(40) {
-                0 | 1 if copies.len() < 5 => {
-                    copies.push((site.snapshot(&step.to_string()), live_tree(&site, site.top)))
-                }
-                2 if !copies.is_empty() => {
-                    let (snapshot, _) = copies.remove(rng.below(copies.len() as u64) as usize);
-                    site.send(site.admin, Request::Delete { snapshot }).unwrap();
-                }
-                3..=8 => site.world.tick(1),
-                _ => change(&mut site, &mut rng),
+    let mut rng = Rng::new(seed);
+    let mut copies: Vec<(InodeId, SnapshotId, Tree)> = Vec::new();
+    // A root keeps a snapshot, so that no change removes it.
+    for root in roots.iter().skip(1) {
+        copies.push((*root, site.snapshot_of(*root, "first"), live_tree(&site, *root)));
+    }
+    let kept = copies.len();
+    for step in 0..500 {
+        match rng.below(40) {
+            0 | 1 if copies.len() < kept + 5 => {
+                let root = roots[step % roots.len()];
+                copies.push((root, site.snapshot_of(root, &step.to_string()), live_tree(&site, root)));
             }
-            if step % 10 == 0 {
-                for (snapshot, copy) in &copies {
-                    assert_eq!(&tree_of(&site, *snapshot), copy, "seed {seed}, step {step}");
-                }
-                for ((from, old), (to, new)) in copies.iter().zip(copies.iter().skip(1)) {
-                    check_changes(&site, from, old, to, new);
-                }
+            2 if copies.len() > kept => {
+                let (_, snapshot, _) = copies.remove(kept + rng.below((copies.len() - kept) as u64) as usize);
+                site.send(site.admin, Request::Delete { snapshot }).unwrap();
+            }
+            3..=8 => site.world.tick(1),
+            _ => change(&mut site, &mut rng),
+        }
+        for root in roots.iter().filter(|_| step % 10 == 0) {
+            let of_root = || copies.iter().filter(|(other, ..)| other == root);
+            for (_, snapshot, copy) in of_root() {
+                assert_eq!(&tree_of(&site, *root, *snapshot), copy, "seed {seed}, step {step}");
+            }
+            for ((_, from, old), (_, to, new)) in of_root().zip(of_root().skip(1)) {
+                check_changes(&site, *root, from, old, to, new);
             }
         }
-        copies.into_iter().for_each(|(snapshot, _)| site.delete(snapshot));
-        site.world.settle();
-        let rows = site.world.meta.image_page(None, usize::MAX);
-        assert_eq!(rows.iter().find(|(key, _)| b":/];<=_?[()".contains(&key[0])), None, "seed {seed}");
+    }
+    copies.into_iter().for_each(|(_, snapshot, _)| site.delete(snapshot));
+    site.world.settle();
+    let rows = site.world.meta.image_page(None, usize::MAX);
+    assert_eq!(rows.iter().find(|(key, _)| b":/];<=_?[()".contains(&key[0])), None, "seed {seed}");
+}
+
+#[test]
+pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
+    for seed in 0..6 {
+        let site = Site::new();
+        let top = site.top;
+        compare_snapshots(site, &[top], seed);
+    }
+}
+
+#[test]
+fn the_snapshots_of_nested_roots_do_not_disturb_each_other() {
+    for seed in 0..4 {
+        let mut site = Site::with_nested_roots();
+        let inner = site.world.make(site.admin, site.top, "a", InodeKind::Directory).unwrap().inode;
+        let roots = if seed % 2 == 0 { [InodeId::ROOT, site.top, inner] } else { [site.top, InodeId::ROOT, inner] };
+        compare_snapshots(site, &roots, seed);
     }
 }
 
