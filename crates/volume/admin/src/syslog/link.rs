@@ -2,12 +2,11 @@
 //!
 //! Syslog has no acknowledgment. A TCP proxy whose servers are down accepts a connection, takes the messages, and
 //! closes it in good order when its own attempts have failed. So messages count only once their connection has
-//! stayed open for longer than that takes.
+//! outlasted the usual attempts, and the server then answers its end at once. A proxy that still tries does not.
 
 use super::destination::{Destination, LOCAL_SOCKET};
 use cairn_env_real::{clock, runtime};
 use cairn_types::Instant;
-use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,27 +14,27 @@ use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 
 /// Debian's HAProxy makes four attempts of 5 s. Proxies and servers allow a longer idle time than this.
 pub(super) const CONFIRMATION_TIME: Duration = Duration::from_secs(25);
+/// A connection takes messages for so long. Its server then has time to read the last ones.
+const WRITING_TIME: Duration = Duration::from_secs(20);
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(3);
 const SEND_TIME_MAX: Duration = Duration::from_secs(20);
 /// A burst of datagrams would overflow the receiver's buffer.
 const DATAGRAM_PAUSE: Duration = Duration::from_millis(1);
-
-// A host that has vanished is noticed before its messages are confirmed.
-const _: () = assert!(SEND_TIME_MAX.as_secs() < CONFIRMATION_TIME.as_secs());
 
 /// Positions are numbers of events. After an error, continue with a new link from the last confirmed position.
 pub(super) struct Link {
     pub destination: Destination,
     /// Open while any message is unconfirmed.
     stream: Option<TcpStream>,
-    /// For each write, its time and the position before it.
-    unconfirmed: VecDeque<(Instant, u64)>,
+    /// The time of the first write to it, and the position before that.
+    unconfirmed: Option<(Instant, u64)>,
     sent: u64,
     has_delivered: bool,
 }
 
 impl Link {
     pub fn new(destination: Destination, position: u64) -> Self {
-        Self { destination, stream: None, unconfirmed: VecDeque::new(), sent: position, has_delivered: false }
+        Self { destination, stream: None, unconfirmed: None, sent: position, has_delivered: false }
     }
 
     pub fn sent(&self) -> u64 {
@@ -43,7 +42,7 @@ impl Link {
     }
 
     pub fn confirmed(&self) -> u64 {
-        self.unconfirmed.front().map_or(self.sent, |(_, before)| *before)
+        self.unconfirmed.map_or(self.sent, |(_, before)| before)
     }
 
     /// True once a write to a TCP connection was confirmed.
@@ -52,7 +51,12 @@ impl Link {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.unconfirmed.is_empty()
+        self.unconfirmed.is_none()
+    }
+
+    /// True while further messages should wait for the next connection.
+    pub fn is_closing(&self) -> bool {
+        self.unconfirmed.is_some_and(|(begun, _)| runtime::since(begun) >= WRITING_TIME)
     }
 
     /// Sends the messages of the events up to the position `end`.
@@ -68,14 +72,15 @@ impl Link {
                 };
                 // One message a line: RFC 6587, section 3.4.2.
                 in_time(stream.write_all((messages.join("\n") + "\n").as_bytes())).await?;
-                self.unconfirmed.push_back((clock::monotonic(), self.sent));
+                self.unconfirmed.get_or_insert((clock::monotonic(), self.sent));
             }
         }
         self.sent = end;
         Ok(())
     }
 
-    /// Confirms what was sent at least `age` ago, and returns whether there was any. Fails if the server has closed.
+    /// Ends a connection of at least this `age`, and returns whether that has confirmed messages.
+    /// Fails if the server has closed.
     pub async fn confirm(&mut self, age: Duration) -> io::Result<bool> {
         let Some(stream) = &mut self.stream else { return Ok(false) };
         match stream.try_read(&mut [0]) {
@@ -84,14 +89,15 @@ impl Link {
             Ok(0) => return Err(io::Error::other("it has closed the connection, as a proxy without a server does")),
             Ok(_) => return Err(has_answered()),
         }
-        let count = self.unconfirmed.iter().take_while(|(sent_at, _)| runtime::since(*sent_at) >= age).count();
-        if count == self.unconfirmed.len() {
-            in_time(close(stream)).await?;
-            self.stream = None;
+        if self.unconfirmed.is_some_and(|(begun, _)| runtime::since(begun) < age) {
+            return Ok(false);
         }
-        self.unconfirmed.drain(..count);
-        self.has_delivered |= count > 0;
-        Ok(count > 0)
+        let unanswered = |_| Err(io::Error::other("it has not closed its side, as a proxy that waits for its server"));
+        runtime::timeout(CLOSE_TIME_MAX, close(stream)).await.unwrap_or_else(unanswered)?;
+        self.stream = None;
+        self.unconfirmed = None;
+        self.has_delivered = true;
+        Ok(true)
     }
 }
 
@@ -158,6 +164,17 @@ mod tests {
             link.stream.as_ref().unwrap().readable().await.unwrap();
             assert!(link.confirm(Duration::ZERO).await.is_err());
             assert_eq!(link.confirmed(), 7);
+        };
+        cairn_env_real::block_on_local(test).unwrap();
+    }
+
+    #[test]
+    fn a_proxy_that_still_waits_for_its_server_has_delivered_nothing() {
+        let test = async {
+            let (mut link, _proxy) = after_one_message().await;
+            link.send(&["b".to_owned()], 9).await.unwrap();
+            assert!(link.confirm(Duration::ZERO).await.is_err());
+            assert_eq!((link.confirmed(), link.has_delivered()), (7, false));
         };
         cairn_env_real::block_on_local(test).unwrap();
     }

@@ -160,6 +160,9 @@ impl Sender<'_> {
     /// were any of either.
     async fn advance(&self, link: &mut Link, confirmation_time: Duration) -> Result<bool> {
         let mut page = events::after(&self.local.client, link.sent(), BATCH_MAX).await?;
+        if link.is_closing() && !confirmation_time.is_zero() {
+            page.clear();
+        }
         let end = page.last().map_or(link.sent(), |event| event.number);
         page.retain(events::is_audit);
         let messages = link.destination.messages(self.cluster, &page);
