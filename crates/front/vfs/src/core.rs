@@ -379,6 +379,7 @@ impl Core {
         written.iter().for_each(|handle| handle.file.expect_overwrites(Overwrites::WhileOpen));
         self.xattrs.forget_acls();
         self.snapshots.expire();
+        snapshots::readers::tick(self);
         self.quotas.expire(|inode| self.files.get(inode).is_some());
         self.blocks.count_in_background(now);
         self.guest_pages.expire();

@@ -5,7 +5,7 @@ use crate::policy::{Policy, PolicyInfo};
 use crate::runner::{PolicyRun, owns, put_status};
 use cairn_admin::directories::normalized;
 use cairn_admin::directory_snapshots::{self, DirectorySnapshot};
-use cairn_admin::snapshot_readers::{self, Snapshot};
+use cairn_admin::snapshot_readers;
 use cairn_admin::{Error, Local, Result};
 use cairn_env_real::clock;
 use cairn_service::{Record, Store, Stored};
@@ -51,19 +51,6 @@ pub(crate) fn normalize(paths: &[String]) -> Result<Vec<String>> {
     Ok(all)
 }
 
-/// Refuses two normalized paths of which one is below the other.
-fn check_apart(path: &str, other: &str) -> Result<(), PolicyError> {
-    let is_below = |inner: &str, outer: &str| {
-        inner != outer && inner.strip_prefix(outer).is_some_and(|rest| outer == "/" || rest.starts_with('/'))
-    };
-    match [(path, other), (other, path)].into_iter().find(|(inner, outer)| is_below(inner, outer)) {
-        Some((inner, outer)) => {
-            Err(PolicyError(format!("{inner:?} is below {outer:?}, and only one of them can have snapshots")))
-        }
-        None => Ok(()),
-    }
-}
-
 /// The most snapshots that a policy has of a directory. It takes a new one before it deletes the oldest.
 fn slots(policy: &Policy) -> usize {
     policy.keep.total() as usize + 1
@@ -83,17 +70,13 @@ pub(crate) fn check(policy: &Policy) -> Result<(), PolicyError> {
     if slots(policy) > SNAPSHOTS_MAX {
         return Err(PolicyError(format!("a policy keeps at most {} snapshots of a directory", SNAPSHOTS_MAX - 1)));
     }
-    paths.iter().try_for_each(|path| paths.iter().try_for_each(|other| check_apart(path, other)))
+    Ok(())
 }
 
 /// Refuses a normalized policy that cannot work beside the others. `all` may have its earlier settings.
 fn check_beside(policy: &Policy, all: &[PolicyInfo]) -> Result<(), PolicyError> {
     let others = || all.iter().map(|it| &it.policy).filter(|other| other.name != policy.name);
     for path in &policy.directories {
-        for other in others() {
-            let apart = other.directories.iter().try_for_each(|theirs| check_apart(path, theirs));
-            apart.map_err(|why| PolicyError(format!("{why}; see policy `{}`", other.name)))?;
-        }
         let taken: usize = others().filter(|other| other.directories.contains(path)).map(slots).sum();
         if taken + slots(policy) > SNAPSHOTS_MAX {
             return Err(PolicyError(format!(
@@ -111,7 +94,6 @@ pub(crate) async fn count_expired(local: &Local, policy: &Policy, all: &[PolicyI
     }
     check_beside(policy, all).map_err(|error| Error::Refused(error.to_string()))?;
     let old = all.iter().map(|it| &it.policy).find(|old| old.name == policy.name);
-    let roots = directory_snapshots::roots(local).await?;
     let mut count = 0;
     for path in &policy.directories {
         // One that the policy has already must not keep its other settings from being changed.
@@ -124,12 +106,6 @@ pub(crate) async fn count_expired(local: &Local, policy: &Policy, all: &[PolicyI
             }
             Err(error) => return Err(error),
         };
-        if is_new {
-            roots
-                .iter()
-                .try_for_each(|root| check_apart(path, &root.path))
-                .map_err(|error| Error::Refused(error.to_string()))?;
-        }
         count += expired(policy, own).len();
     }
     Ok(count)
@@ -191,7 +167,7 @@ async fn take(local: &Local, path: &str, name: &str, created: &mut Vec<String>) 
 async fn prune(local: &Local, policy: &Policy, path: &str, deleted: &mut Vec<String>) -> Result<()> {
     let expired = expired(policy, snapshots(local, policy, path).await?);
     for snapshot in local.clock().await?.deletable("the retention of snapshots", expired) {
-        if snapshot_readers::has_reader(local, Snapshot::OfDirectory(snapshot.id)).await? {
+        if snapshot_readers::is_directory_read(local, snapshot.id).await? {
             continue;
         }
         match directory_snapshots::delete(local, snapshot.id).await {
@@ -243,8 +219,6 @@ mod tests {
         for (policy, reason) in [
             (policy("p", 1, &[""]), "the path is empty"),
             (policy("p", 1, &["/a/../b"]), "contains `..`"),
-            (policy("p", 1, &["/a/", "/a//b"]), r#""/a/b" is below "/a""#),
-            (policy("p", 1, &["/a", "/"]), r#""/a" is below "/""#),
             (policy("p", 500, &["/a"]), "at most 499"),
             (Policy { copy, ..policy("p", 1, &["/a"]) }, "cannot be copied"),
             (Policy { directories: many, ..policy("p", 1, &[]) }, "at most 64"),
@@ -255,13 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn policies_share_a_directory_within_its_limit_and_do_not_nest() {
+    fn policies_share_a_directory_within_its_limit() {
         let all = [PolicyInfo::new(policy("old", 299, &["/a"]), None)];
         let beside = |name, last, path| check_beside(&policy(name, last, &[path]), &all);
         assert_eq!(beside("new", 199, "/a"), Ok(()));
         assert!(beside("new", 200, "/a").unwrap_err().to_string().contains("other policies need 300"));
-        assert!(beside("new", 1, "/a/b").unwrap_err().to_string().contains("see policy `old`"));
-        assert_eq!([beside("new", 499, "/ab"), beside("old", 499, "/a/b")], [Ok(()), Ok(())]);
+        assert_eq!([beside("new", 499, "/a/b"), beside("old", 499, "/a")], [Ok(()), Ok(())]);
     }
 
     #[test]

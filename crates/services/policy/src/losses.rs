@@ -1,5 +1,6 @@
 //! What the new settings of a policy cost.
 
+use crate::runner::{Cost, cost};
 use crate::{Policy, count_expired};
 use cairn_admin::destruction::Consent;
 use cairn_admin::{Error, Local, Result};
@@ -15,7 +16,7 @@ pub async fn check_change(local: &Local, old: Option<&Policy>, new: &Policy, con
     if old.is_none() && crate::list(&store).await?.iter().any(|other| other.policy.name == *name) {
         return Err(Error::Exists(format!("policy `{name}` exists already")));
     }
-    let count = count_expired(local, new).await?;
+    let Cost { expired: count, ended_copies } = cost(local, new).await?;
     let is_costly = match old {
         Some(old) if count > 0 => count > count_expired(local, old).await.unwrap_or(0),
         _ => count > 0,
@@ -25,7 +26,7 @@ pub async fn check_change(local: &Local, old: Option<&Policy>, new: &Policy, con
         Some(old) if old.keep != new.keep => format!("keeping {} in place of {}", new.keep, old.keep),
         _ => format!("policy {name} with these settings"),
     };
-    consent.check(action, own.into_iter().chain(old.and_then(|old| loss_in_peer(old, new))))?;
+    consent.check(action, own.into_iter().chain(ended_copies).chain(old.and_then(|old| loss_in_peer(old, new))))?;
     Ok(count)
 }
 

@@ -51,7 +51,8 @@ pub struct Policy {
     /// It applies to volumes of these templates.
     #[serde(default)]
     pub templates: Vec<String>,
-    /// It applies to volumes that no other policy selects.
+    /// It applies to all volumes. Where a policy that names a volume copies to the same place, that one makes the
+    /// copies.
     #[serde(default)]
     pub default: bool,
     /// It applies to these directories, each by its path from the root of the cluster.
@@ -249,17 +250,18 @@ impl Policy {
     fn names_template(&self, volume: &VolumeDetails) -> bool {
         volume.template.as_ref().is_some_and(|template| self.templates.contains(template))
     }
+
+    /// False if it applies to the volume at most as the default.
+    pub(crate) fn names(&self, volume: &VolumeDetails) -> bool {
+        self.names_tag(volume) || self.names_template(volume)
+    }
 }
 
-/// The policies that apply to a volume: those that name a tag, then those that name its template, or else the default.
+/// The policies that apply to a volume: those that name a tag, then those that name its template, then the default.
 pub fn applying<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Vec<&'a Policy> {
-    let all = || policies.iter().map(|info| &info.policy);
-    let mut selecting =
-        Vec::from_iter(all().filter(|policy| policy.names_tag(volume) || policy.names_template(volume)));
-    if selecting.is_empty() {
-        selecting.extend(all().filter(|policy| policy.default));
-    }
-    selecting.cold_sort_by_key(|policy| (!policy.names_tag(volume), policy.name.clone()));
+    let all = policies.iter().map(|info| &info.policy);
+    let mut selecting = Vec::from_iter(all.filter(|policy| policy.default || policy.names(volume)));
+    selecting.cold_sort_by_key(|policy| (!policy.names_tag(volume), !policy.names(volume), policy.name.clone()));
     selecting
 }
 
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn all_policies_that_select_a_volume_apply_and_the_default_only_if_none_does() {
+    fn all_policies_that_select_a_volume_apply_and_the_default_comes_last() {
         let plain = |name: &str| Policy { name: name.into(), ..Policy::default() };
         let policies = [Policy { default: true, ..plain("a") }, Policy { templates: vec!["t".into()], ..plain("b") }];
         let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo::new(policy, None));
@@ -423,7 +425,7 @@ mod tests {
             let volume = VolumeDetails { tags, template, ..VolumeDetails::default() };
             Vec::from_iter(applying(&all, &volume).iter().map(|policy| policy.name.as_str())).join(" ")
         };
-        assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold b", "b", "a"]);
+        assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold b a", "b a", "a"]);
         assert!(applying(&all[1..], &VolumeDetails::default()).is_empty());
     }
 

@@ -4,7 +4,7 @@ use crate::policy::{self, Policy, PolicyCopy, PolicyInfo, PolicyStatus, applying
 use crate::{copy, directories};
 use cairn_admin::freeze::{self, FrozenGuests};
 use cairn_admin::snapshot_protection::Protected;
-use cairn_admin::snapshot_readers::{self, Snapshot, Users};
+use cairn_admin::snapshot_readers;
 use cairn_admin::{Error, Local, Result, locks, volumes};
 use cairn_env_real::clock;
 use cairn_macros::boxed;
@@ -101,7 +101,8 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
     let mut displaced = BTreeMap::new();
     for (info, details) in &members {
         let rivals = rivals(&applying(&policies, details), name).filter(|(first, _)| first.name != *name);
-        displaced.extend(rivals.map(|(first, _)| (info.volume, place_taken(first))));
+        // The default yields its place without a failure: `check_change` has asked for that.
+        displaced.extend(rivals.map(|(first, own)| (info.volume, own.names(details).then(|| place_taken(first)))));
     }
     let groups = groups(members);
     let clock = local.clock().await?;
@@ -111,7 +112,8 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
         for volume in group {
             let work = Box::pin(async {
                 match displaced.get(&volume.volume) {
-                    Some(why) => run.note(volume, Err(Error::Refused(why.clone()))),
+                    Some(Some(why)) => run.note(volume, Err(Error::Refused(why.clone()))),
+                    Some(None) => {}
                     None => run.note(volume, copy::to_tier(&run, volume).await),
                 }
                 run.note(volume, run.prune(volume).await);
@@ -203,6 +205,17 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
 /// refuses settings that cannot work in this cluster.
 #[boxed]
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
+    Ok(cost(local, policy).await?.expired)
+}
+
+/// What the settings of a policy cost.
+pub(crate) struct Cost {
+    pub expired: u64,
+    /// Describes the copies of the default policy that end, because this policy takes their place.
+    pub ended_copies: Option<String>,
+}
+
+pub(crate) async fn cost(local: &Local, policy: &Policy) -> Result<Cost> {
     policy.check()?;
     let store = Handle::attach(&local.client, &local.cluster).store();
     let mut policies = policy::list(&store).await?;
@@ -211,20 +224,30 @@ pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policies.retain(|it| it.policy.name != policy.name);
     policies.push(PolicyInfo::new(policy.clone(), None));
     let members = members(local, &store, &policies, &policy.name).await?;
+    let mut taken_over = Vec::new();
     for (volume, details) in &members {
+        let Some((first, second)) = rivals(&applying(&policies, details), &policy.name) else { continue };
+        let before = rivals(&applying(&stored, details), &policy.name);
         // A conflict that exists already must not keep the other settings from being changed.
-        if let Some((first, second)) = rivals(&applying(&policies, details), &policy.name)
-            && rivals(&applying(&stored, details), &policy.name).is_none()
-        {
+        if before.is_some_and(|(one, other)| one.name == first.name && other.name == second.name) {
+            continue;
+        }
+        if second.names(details) {
             let other = if first.name == policy.name { second } else { first };
             return Err(Error::Refused(format!("volume {}: {}", volume.name, place_taken(other))));
         }
+        taken_over.extend((first.name == policy.name).then_some((second, &volume.name)));
     }
+    let ended_copies = taken_over.first().map(|(default, volume)| {
+        let place = policy.copy.as_ref().map(PolicyCopy::place).unwrap_or_default();
+        let count = taken_over.len();
+        format!("the future copies by policy {} in {place} of {count} volume(s), such as {volume}", default.name)
+    });
     let run = Run { local, store, policy, clock: local.clock().await?, outcome: RefCell::default() };
     for (volume, _) in members {
         count += run.expired(volume.volume).await?.len() + copy::count_expired(&run, volume.volume).await?;
     }
-    Ok(count as u64)
+    Ok(Cost { expired: count as u64, ended_copies })
 }
 
 impl Run<'_> {
@@ -313,20 +336,9 @@ impl Run<'_> {
 
     /// Deletes snapshots of one volume. Those that are being read stay until a later run.
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {
-        let Some(first) = snapshots.first() else { return Ok(()) };
-        let users = Users::read(self.local, first.volume).await?;
-        for snapshot in self.clock.deletable("the retention of snapshots", snapshots) {
-            if users.contains(&snapshot)
-                || snapshot_readers::has_reader(self.local, Snapshot::OfVolume(snapshot.layer)).await?
-            {
-                continue;
-            }
-            match self.local.cluster.delete_snapshot(snapshot.layer).await {
-                Err(error) if error.is_not_found() => continue,
-                deleted => deleted?,
-            }
-            self.outcome.borrow_mut().deleted.push(full_name(&snapshot));
-        }
+        let expired = self.clock.deletable("the retention of snapshots", Vec::from_iter(&snapshots));
+        let deleted = snapshot_readers::delete_unread(self.local, expired).await?;
+        self.outcome.borrow_mut().deleted.extend(deleted.into_iter().map(full_name));
         Ok(())
     }
 }

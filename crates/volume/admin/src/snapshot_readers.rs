@@ -7,6 +7,7 @@ use cairn_env_real::runtime;
 use cairn_macros::boxed;
 use cairn_records::claims::{self, Claim};
 use cairn_records::exports::{self, Export};
+use cairn_records::snapshot_readers::{MOUNTS, MountReads};
 use cairn_service::{Batch, Store};
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
@@ -78,21 +79,45 @@ async fn release(store: Store, keys: Vec<String>) {
     }
 }
 
-/// True while a snapshot has a [`Reader`].
-#[boxed]
-pub async fn has_reader(local: &Local, snapshot: Snapshot) -> Result<bool> {
+async fn has_reader(local: &Local, snapshot: Snapshot) -> Result<bool> {
     Ok(!table::all(&local.cluster, &snapshot.prefix()).await?.is_empty())
 }
 
+/// True while the snapshot of a directory has a [`Reader`], or a mount reads its files.
+#[boxed]
+pub async fn is_directory_read(local: &Local, id: u64) -> Result<bool> {
+    let mounts = table::list::<MountReads>(&local.cluster, MOUNTS).await?;
+    Ok(mounts.iter().any(|(_, reads)| reads.snapshots.contains(&id))
+        || has_reader(local, Snapshot::OfDirectory(id)).await?)
+}
+
+/// Deletes expired snapshots of one volume, and returns those that it has deleted. Those that are being read stay
+/// until a later call.
+#[boxed]
+pub async fn delete_unread<'a>(local: &Local, expired: Vec<&'a SnapshotInfo>) -> Result<Vec<&'a SnapshotInfo>> {
+    let Some(first) = expired.first() else { return Ok(expired) };
+    let users = Users::read(local, first.volume).await?;
+    let mut deleted = Vec::new();
+    for snapshot in expired {
+        if users.contains(snapshot) || has_reader(local, Snapshot::OfVolume(snapshot.layer)).await? {
+            continue;
+        }
+        match local.cluster.delete_snapshot(snapshot.layer).await {
+            Err(error) if error.is_not_found() => {}
+            outcome => outcome.map(|()| deleted.push(snapshot))?,
+        }
+    }
+    Ok(deleted)
+}
+
 /// The snapshots of one volume that are attached, served to a guest, exported to a peer, or wait for their backup.
-pub struct Users {
+struct Users {
     layers: BTreeSet<u64>,
     global_ids: BTreeSet<String>,
 }
 
 impl Users {
-    #[boxed]
-    pub async fn read(local: &Local, volume: VolumeId) -> Result<Self> {
+    async fn read(local: &Local, volume: VolumeId) -> Result<Self> {
         let mut layers = BTreeSet::new();
         for (_, claim) in table::list::<Claim>(&local.cluster, &claims::prefix(volume)).await? {
             if claim.snapshot.is_some() && !is_void(&local.cluster, &claim).await? {
@@ -106,7 +131,18 @@ impl Users {
         Ok(Self { layers, global_ids })
     }
 
-    pub fn contains(&self, snapshot: &SnapshotInfo) -> bool {
+    fn contains(&self, snapshot: &SnapshotInfo) -> bool {
         self.layers.contains(&snapshot.layer.0) || self.global_ids.contains(&snapshot.label.id.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_record_of_a_mount_is_read() {
+        let reads: MountReads = serde_json::from_str(r#"{"snapshots":[7,9]}"#).unwrap();
+        assert_eq!(reads.snapshots, [7, 9].into());
     }
 }

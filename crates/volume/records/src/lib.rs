@@ -27,6 +27,7 @@ pub mod ports;
 pub mod recovery;
 pub mod s3;
 pub mod sectors;
+pub mod snapshot_readers;
 pub mod tracked;
 pub mod users;
 pub mod volumes;

@@ -28,7 +28,8 @@ fn a_missing_directory_fails_alone(site: &Site<'_>) {
     let metrics = crate::metrics::page_with(&api, "cairn_policy_failing");
     assert!(metrics.contains("cairn_policy_failing{policy=\"files\"} 1"));
     assert!(metrics.contains("cairn_policy_directory_failing{policy=\"files\",path=\"/srv/a,b\"} 0"));
-    site.refused("policy create nested --keep daily=1 --directory /srv", "only one of them can have snapshots");
+    site.done("policy create nested --keep daily=1 --directory /srv");
+    assert!(site.done("policy run nested").contains("/srv@auto-nested-"));
     site.refused("policy create two --keep daily=1 --directory /a,/b", "give each by itself");
 }
 
@@ -70,7 +71,6 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
         a.done(line);
     }
     let api = a.api();
-    api.post("/policies", json!({"name": "rest", "keep": {"monthly": 2}, "default": true})).expect(201);
     poll("the management service has run each policy", HANGS, || {
         api.list("/policies").iter().all(|it| !it["status"].is_null()).then_some(())
     });
@@ -78,7 +78,7 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     of_data.sort();
     assert_eq!(a.snapshots("root")[1..], of_data[1..], "one instant, one name");
     assert!(of_data[0].starts_with("auto-by-template-"), "both of its policies apply: {of_data:?}");
-    assert!(of_data[1].starts_with("auto-gold-") && a.snapshots("demo")[0].starts_with("auto-rest-"));
+    assert!(of_data[1].starts_with("auto-gold-") && a.snapshots("demo").is_empty());
     assert!(a.snapshots("other")[0].starts_with("auto-by-template-"));
 
     let doubtful = a.run("policy create typo --keep daily=1 --template fats --copy-to-tier 3").stderr;
@@ -141,11 +141,15 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     reserved.expect_problem(400, "invalid");
     assert!(reserved.text.contains("reserved"), "{}", reserved.text);
 
-    a.refused("policy create second --keep daily=1 --default", "`rest` is the default already");
     a.refused("policy set gold --copy-to nowhere", "no peer `nowhere`");
     a.run("policy set gold --every 5s").must_fail("a short interval", 2, "10 s");
     a.done("policy delete gold");
     assert_eq!(a.snapshots("root"), ours);
+
+    api.post("/policies", json!({"name": "rest", "keep": {"monthly": 2}, "default": true})).expect(201);
+    let created = a.done("policy run rest");
+    assert!(created.contains("demo@auto-rest-") && created.contains("other@auto-rest-"), "{created}");
+    a.refused("policy create second --keep daily=1 --default", "`rest` is the default already");
 
     b.done("replication failover root --force --alone");
     b.done("policy create gold --every 300d --keep last=1 --tag class=gold");
@@ -153,4 +157,46 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     b.done("policy run gold");
     let after = b.snapshots("root");
     assert!(after.starts_with(&theirs), "a policy keeps what another cluster took: {after:?}");
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_default_yields_its_copies_only_with_consent_and_a_peer_keeps_the_copy_that_is_read() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let content = a.volume("db", 4 * MIB);
+    a.done("volume set db tag.class=gold");
+    let copy = |policy: &str| {
+        poll("the policy has had its first run", HANGS, || {
+            a.api().get(&format!("/policies/{policy}")).expect(200)["status"].is_object().then_some(())
+        });
+        a.done(&format!("policy run {policy}"));
+        let newest = a.snapshots("db").pop().expect("a snapshot");
+        poll("the peer has the snapshot", HANGS, || {
+            (a.replication("db", "quickstart2")["point"] == *newest).then_some(())
+        });
+        newest
+    };
+    a.done("policy create standard --every 300d --keep last=1 --default --copy-to quickstart2");
+    a.done("policy create local --every 300d --keep last=1 --tag class=gold");
+    copy("standard");
+    poll("the other policy has run", HANGS, || a.api().list("/policies")[0]["status"].is_object().then_some(()));
+    let first = copy("standard");
+
+    let mut reader = b.attach(&format!("db@{first}"));
+    let second = copy("standard");
+    copy("standard");
+    poll("the peer prunes", HANGS, || (!b.snapshots("db").contains(&second)).then_some(()));
+    assert!(b.snapshots("db").contains(&first));
+    reader.assert_content(&content);
+    drop(reader);
+    let last = copy("standard");
+    poll("the copy expires after its reader", HANGS, || (b.snapshots("db") == [last.clone()]).then_some(()));
+
+    let gold = "policy create gold --every 300d --keep last=1 --tag class=gold --copy-to quickstart2";
+    a.refused(gold, "copies by policy standard in peer quickstart2");
+    a.done(&format!("{gold} --yes"));
+    assert!(copy("gold").starts_with("auto-gold-") && b.snapshots("db").contains(&last));
+    assert!(a.done("policy run standard").contains("db@auto-standard-"));
 }

@@ -27,7 +27,7 @@ function placeOf({ copy }: Pick<Policy, "copy">): string {
 const COLUMNS: Columns<Row> = [
   { title: "Name", width: 120, cell: ({ policy }) => policy.name },
   ...policyColumns<Row>(({ policy: { default: hasOthers, directories = [] } }) =>
-    [...(hasOthers ? ["all other volumes"] : []), ...directories.map((path) => `directory ${path}`)].join(", "),
+    [...(hasOthers ? ["all volumes"] : []), ...directories.map((path) => `directory ${path}`)].join(", "),
   ),
   { title: "Copy", width: 90, cell: ({ policy }) => placeOf(policy) || <None /> },
   actionsColumn<Row>("operator", ({ policy }) => ({
@@ -63,7 +63,7 @@ function EditPolicy({ policy }: { policy?: Policy }) {
   const form = usePolicyForm(policy, {
     things: "Snapshots",
     keep: NEW_KEEP,
-    others: ["default", "All volumes that no other policy selects", policy?.default],
+    others: ["default", "All volumes", policy?.default],
   });
   const paths = useField(listText(policy?.directories));
   const directories = parseList(paths.value);

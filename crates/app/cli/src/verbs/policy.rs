@@ -54,7 +54,7 @@ pub struct PolicyArgs {
     name: String,
     #[command(flatten)]
     schedule: PolicyScheduleArgs,
-    /// Applies to volumes that no other policy selects.
+    /// Applies to all volumes, beside their other policies.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     default: Option<bool>,
     /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.

@@ -16,6 +16,7 @@ pub fn resume(core: &Rc<Core>, state: FilesState, reply_to: &dyn Fn(u64) -> Done
         client.adopt_session(&state.session);
     }
     core.root.set(state.root);
+    core.snapshots.readers.note_predecessor();
     if state.is_read_only {
         core.context.make_read_only();
     }

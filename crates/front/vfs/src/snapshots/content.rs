@@ -3,7 +3,7 @@
 //! Such a file has no lease, and the kernel may keep its pages for ever. Each request finds the content again, and has
 //! its source open only for itself, so that a reader never stands in the way of a writer.
 
-use super::{Place, nodes, place_of, preserve};
+use super::{Place, nodes, place_of, preserve, readers};
 use crate::backend::Volume;
 use crate::convert::of_inode;
 use crate::core::{Core, Done};
@@ -54,6 +54,7 @@ pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opene
         if attr.kind != InodeKind::File {
             return Err(if attr.kind == InodeKind::Directory { Errno::EISDIR } else { Errno::EINVAL });
         }
+        readers::note_use(&core, place_of(&core, inode).ok_or(Errno::ESTALE)?);
         let file = core.files.get_or_insert(inode);
         file.attributes.set_frozen_size(attr.size);
         core.leases.add_handle(&file, false);
@@ -100,6 +101,7 @@ pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller:
 async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply, Errno> {
     let is_live = |source: Source| matches!(source, Source::Live { .. });
     let place = place_of(core, inode).ok_or(Errno::ESTALE)?;
+    readers::note_use(core, place);
     let mut source = nodes::get(&core.snapshots, place).await.map_err(|error| core.context.errno_of(&error))?.source;
     for _ in 0..ATTEMPTS_MAX {
         let outcome = match (source, query) {

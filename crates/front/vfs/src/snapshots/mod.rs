@@ -17,6 +17,7 @@ pub(crate) mod gate;
 mod nodes;
 mod numbers;
 pub(crate) mod pause;
+pub(crate) mod readers;
 pub(crate) mod settling;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -42,6 +43,7 @@ use std::time::Duration;
 pub(crate) struct Snapshots {
     pub gate: gate::Gate,
     pub attempts: pause::Attempts,
+    pub readers: readers::Readers,
     numbers: numbers::Numbers,
     nodes: nodes::Nodes,
     flushes: settling::Flushes,
@@ -55,6 +57,7 @@ impl Snapshots {
         Rc::new(Self {
             gate: gate::Gate::default(),
             attempts: pause::Attempts::default(),
+            readers: readers::Readers::default(),
             numbers: numbers::Numbers::default(),
             nodes: nodes::Nodes::default(),
             flushes: settling::Flushes::default(),

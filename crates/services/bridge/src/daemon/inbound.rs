@@ -397,15 +397,15 @@ impl Bridge {
             |it: &&cairn_wire::mds::layers::SnapshotInfo| names.contains(&it.label.name) && !protected.contains(it);
         let snapshots = self.site.snapshots(tracked.id()).await?;
         let mut expired = Vec::from_iter(snapshots.iter().filter(is_named));
+        // A volume that has failed over keeps the snapshots that its own cluster took.
+        expired.retain(|snapshot| is_all_theirs || is_point_of_any_pair(&snapshot.label.name));
         if tracked.is_replica_of(&peer.fingerprint) {
-            // The peer does not know of a hold here. It asks again in each round.
+            // The peer does not know of a hold or a reader here. It asks again in each round.
             expired = self.site.local.clock().await?.deletable("the retention of recovery points", expired);
+            return cairn_admin::snapshot_readers::delete_unread(&self.site.local, expired).await.map(drop);
         }
         for snapshot in expired {
-            // A volume that has failed over keeps the snapshots that its own cluster took.
-            if is_all_theirs || is_point_of_any_pair(&snapshot.label.name) {
-                optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;
-            }
+            optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;
         }
         Ok(())
     }

@@ -76,7 +76,7 @@ impl<'a> Round<'a> {
         let mut round = Self { bridge, link, points, link_limit, members: Vec::new() };
         for tracked in group {
             let key = outgoing_key(tracked.id(), &peer.fingerprint);
-            let Some(out) = site.store.get::<Outgoing>(&key).await?.map(|stored| stored.value) else { continue };
+            let Some(mut out) = site.store.get::<Outgoing>(&key).await?.map(|stored| stored.value) else { continue };
             let mut volume = site.describe(&tracked).await?;
             let purpose = Purpose::Replica(out.effective());
             volume.succession = Some(Box::new(bridge.succession(&tracked, &out).await?));
@@ -86,6 +86,14 @@ impl<'a> Round<'a> {
             let found = (sender.remote.is_primary, is_outranked);
             if found != (out.is_diverged, out.is_outranked) {
                 bridge.update(&key, |out| (out.is_diverged, out.is_outranked) = found).await?;
+            }
+            // Its replica may have been deleted, and must not be shown with its former recovery point.
+            let theirs = &sender.remote.snapshots;
+            if !sender.remote.is_primary
+                && out.newest.as_ref().is_some_and(|it| theirs.iter().all(|label| label.id != it.id))
+            {
+                out.newest = theirs.iter().rfind(|label| is_point_of_any_pair(&label.name)).cloned();
+                bridge.update(&key, |stored| stored.newest.clone_from(&out.newest)).await?;
             }
             round.members.push((out, sender));
         }
@@ -212,14 +220,16 @@ impl<'a> Round<'a> {
             let own_times: Vec<Timestamp> =
                 ours.iter().map(|point| Timestamp::from_nanos(point.label.created_ns)).collect();
             let kept = retained(&[&theirs, &own_times], out.schedule.keep, spacing);
+            let mut replaced = Vec::new();
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
                 let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
                 let has_expired =
                     !kept.contains(&Timestamp::from_nanos(old.label.created_ns)) && clock.expiry_time().is_ok();
                 if (is_new && sender.has(old) && clock.allows_replacement()) || has_expired {
-                    optional(site.cluster.delete_snapshot(old.layer).await)?;
+                    replaced.push(old);
                 }
             }
+            cairn_admin::snapshot_readers::delete_unread(&site.local, replaced).await?;
         }
         Ok(())
     }

@@ -93,7 +93,19 @@ impl Bridge {
 
     /// Refuses to give primaries away without the rest of their machines.
     pub(super) async fn check_leaving(&self, moving: &[Tracked]) -> Result<()> {
-        refuse_to_split(&summarize(self.left_by(moving).await?.into_values().collect(), true))
+        self.check_following(moving, &[]).await
+    }
+
+    /// As [`Self::check_leaving`], where the replicas `gone` are writable at the destination already.
+    pub(super) async fn check_following(&self, moving: &[Tracked], gone: &[Tracked]) -> Result<()> {
+        let (infos, details) = volumes::list(&self.site.cluster).await?;
+        let machines = self.machines_of(&infos, &details).await?;
+        let mut left = machines.left_by(moving);
+        let disks = gone.iter().filter_map(|replica| machines.0.get(replica.group.as_ref()?)).flatten();
+        left.extend(
+            disks.filter(|(id, _)| moving.iter().all(|it| it.volume != **id)).map(|(id, name)| (*id, name.clone())),
+        );
+        refuse_to_split(&summarize(left.into_values().collect(), true))
     }
 
     /// Refuses to force replicas if their source has last reported disks that are not here.

@@ -240,15 +240,17 @@ impl Bridge {
         self.catch_up().await;
         let groups = with_groups(&self.site, &order.volumes, order.alone).await?;
         let mut moving = Vec::new();
+        let mut gone = Vec::new();
         for group in groups.iter().filter(|_| scope != Scope::Named) {
             match self.step_towards(group, order.to.as_deref()).await {
                 Ok(Step::HandOver(_) | Step::Fetch) => moving.extend_from_slice(group),
+                Ok(Step::Stay(_)) if group[0].source().is_some() => gone.extend_from_slice(group),
                 // The report has the refusal.
                 Ok(Step::Stay(_)) | Err(Error::Refused(_) | Error::Used(_) | Error::Invalid(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        let warning = tolerate(self.check_leaving(&moving).await, scope)?;
+        let warning = tolerate(self.check_following(&moving, &gone).await, scope)?;
         let work = async |group: &[Tracked]| match self.step_towards(group, order.to.as_deref()).await? {
             Step::Stay(primary) => Ok(unchanged(group, &primary)),
             Step::HandOver(peer) => self.hand_over(&peer, group).await,
@@ -268,7 +270,14 @@ impl Bridge {
         }
         let checked = if scope == Scope::Named { Ok(()) } else { self.check_forced(&groups.concat()).await };
         let warning = tolerate(checked, scope)?;
-        let work = async |group: &[Tracked]| self.force(group, order.point.as_deref()).await;
+        let work = async |group: &[Tracked]| {
+            let is_repeated =
+                order.to.is_some() && group.iter().all(|it| it.forked_at.is_some() && it.source().is_none());
+            if is_repeated && let Ok(Step::Stay(primary)) = self.step_towards(group, order.to.as_deref()).await {
+                return Ok(unchanged(group, &primary));
+            }
+            self.force(group, order.point.as_deref()).await
+        };
         Ok(with_warning(self.for_groups(groups, work).await?, warning))
     }
 
@@ -389,7 +398,7 @@ impl Bridge {
         if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
             let how = "stop its clients there first. `failback --prepare` sends the changes while they run";
             if !self.site.is_of_accepted_machine(group[0].id()).await? {
-                return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
+                return Err(Error::Used(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
             }
         }
         let _stopped = self.site.give_way(group.iter().map(Tracked::id)).await?;
@@ -450,5 +459,5 @@ fn in_use(volume: &Tracked, who: &str, is_move: bool) -> Error {
     } else {
         "in the cluster of its primary; stop its clients first"
     };
-    Error::Refused(format!("volume {} is in use by {who} {how}", volume.name))
+    Error::Used(format!("volume {} is in use by {who} {how}", volume.name))
 }
