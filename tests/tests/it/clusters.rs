@@ -1,6 +1,7 @@
 //! Snapshot policies, and several clusters: peers, replication, disaster recovery, exports and moves.
 
 mod dependents;
+mod drill;
 mod groups;
 mod in_service;
 mod internal;

@@ -369,7 +369,7 @@ impl Catalog {
             }
             if let Some(bucket) = view.buckets().await?.iter().find(|bucket| bucket.owner == user.id) {
                 let why = format!("`{name}` owns the bucket `{}`; delete it or change its owner first", bucket.name);
-                return Err(Error::from(MdsError::Refused(why)));
+                return Err(Error::in_use(why));
             }
             let batch = self.audit.clone().delete(format!("{USERS}{}", user.id));
             Ok((Some(user.keys.iter().fold(batch, |batch, key| batch.delete(format!("{KEYS}{}", key.access_key)))), ()))

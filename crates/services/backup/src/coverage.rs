@@ -1,10 +1,12 @@
 //! What could be restored of each volume, directory and bucket: its newest snapshot, backup and recovery point.
 
+mod nested;
 mod points;
 
 use crate::format::{Series, SourceKind};
 use crate::health::{self, Outcome};
 use crate::policies::{self, BackupPolicy};
+use crate::requests::is_below;
 use crate::survey::{self, Knowledge};
 use crate::tasks::archive::{buckets, restore_bucket};
 use crate::{configuration, file_parts, targets};
@@ -20,6 +22,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use utoipa::ToSchema;
+
+/// No target has this name, so what stands under it counts as made by hand.
+const BY_HAND: &str = "";
 
 /// What can have a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -67,7 +72,7 @@ impl CoverageKind {
     }
 }
 
-/// How well something is backed up. With several targets, the best of them counts.
+/// How well something is backed up. With several targets, the best counts, unless one lacks a whole backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CoverageState {
@@ -212,7 +217,8 @@ impl Coverage {
     }
 
     fn judge(&mut self, standings: &[(&str, Standing)]) {
-        let mut has_scheduled_backup = false;
+        // The best state of each target, and whether it has a whole backup.
+        let mut by_target = BTreeMap::<&str, (CoverageState, bool)>::new();
         for (target, standing) in standings {
             self.last_backup_ns = self.last_backup_ns.max(standing.whole_at.map(Timestamp::as_nanos));
             if !self.targets.contains(*target) {
@@ -222,10 +228,13 @@ impl Coverage {
             let why =
                 standing.error.as_deref().or((state == CoverageState::Missing).then_some("it has no whole backup"));
             self.error = why.map(|why| format!("target {target}: {why}")).or(self.error.take());
-            self.state = self.state.max(state);
-            has_scheduled_backup |= standing.whole_at.is_some();
+            let best = by_target.entry(target).or_insert((state, false));
+            *best = (best.0.max(state), best.1 || standing.whole_at.is_some());
         }
-        self.unprotected = self.state > CoverageState::Pending && !has_scheduled_backup;
+        let lacking =
+            by_target.values().filter(|(state, has_whole)| !has_whole && *state > CoverageState::Pending).min();
+        self.unprotected = lacking.is_some();
+        self.state = lacking.or(by_target.values().max()).map_or(CoverageState::Uncovered, |(state, _)| *state);
     }
 }
 
@@ -271,17 +280,19 @@ async fn judge_all(local: &Local, knowledge: &[(String, Knowledge)]) -> Result<V
     let outcomes =
         BTreeMap::from_iter(store.list(OUTCOMES).await?.into_iter().map(|stored| (stored.key, stored.value)));
     let mut all = Box::pin(inventory(local)).await?;
+    let mut outer = nested::Outer::new(local, &all);
     for item in &mut all {
-        let series = Series { kind: item.kind.source(), ..Series::own(local, item.id) }.label(local);
+        let standing = |kind: SourceKind, id: u64, (target, knowledge): &(String, Knowledge)| {
+            Standing::of(&Series { kind, ..Series::own(local, id) }.label(local), target, knowledge, &outcomes)
+        };
         let mut standings = Vec::new();
-        for (target, knowledge) in knowledge {
-            let standing = match item.kind {
-                CoverageKind::Files => {
-                    Standing { error: Some(file_parts::why_unsaved(&item.name)), ..Standing::default() }
-                }
-                _ => Standing::of(&series, target, knowledge, &outcomes),
-            };
-            standings.push((target.as_str(), standing));
+        for known in knowledge {
+            let target = known.0.as_str();
+            standings.push((target, standing(item.kind.source(), item.id, known)));
+            for above in outer.above(item) {
+                let standing = outer.narrow(standing(SourceKind::Directory, above.inode, known), &above, item).await?;
+                standings.push((if above.targets.contains(target) { target } else { BY_HAND }, standing));
+            }
         }
         item.judge(&standings);
     }
@@ -321,11 +332,14 @@ async fn add_snapshots(local: &Local, all: &mut [Coverage]) -> Result<()> {
     let mut of_directories = directory_snapshots::list(local, None).await?;
     // Mounts do not show those of backups. The last of each directory is its newest.
     of_directories.retain(|snapshot| backup_jobs::target_of_snapshot(&snapshot.name).is_none());
-    let of_directories = BTreeMap::from_iter(of_directories.iter().map(|it| (Path::new(&it.path), it.created_ns)));
+    let of_directories = BTreeMap::from_iter(of_directories.iter().map(|it| (Path::new(&it.path), it)));
     for item in all {
         item.last_snapshot_ns = match item.kind {
             CoverageKind::Volume => of_volumes.get(&item.id).copied(),
-            CoverageKind::Directory => Path::new(&item.name).ancestors().find_map(|it| of_directories.get(it).copied()),
+            CoverageKind::Directory => {
+                let newest = Path::new(&item.name).ancestors().filter_map(|it| of_directories.get(it));
+                nested::newest_with(local, newest.copied(), item.id).await?
+            }
             CoverageKind::Configuration | CoverageKind::Files | CoverageKind::Bucket => None,
         };
     }
@@ -344,8 +358,9 @@ pub(crate) async fn inventory(local: &Local) -> Result<Vec<Coverage>> {
         all.push(item.selected_by(&policies, &|policy| policy.selects(details)));
     }
     for part in file_parts::read(local, &policies).await? {
-        let selects =
-            |policy: &BackupPolicy| policy.directories.contains(&part.path) || (policy.all && !part.is_nested);
+        let selects = |policy: &BackupPolicy| {
+            policy.all || policy.directories.iter().any(|path| *path == part.path || is_below(&part.path, path))
+        };
         all.push(Coverage::new(part.kind, &part.path, part.inode).selected_by(&policies, &selects));
     }
     let buckets = buckets(local).refresh().await?.buckets().await?;
@@ -362,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_backup_on_a_scheduled_target_covers_and_the_best_target_counts() {
+    fn only_a_whole_backup_on_a_scheduled_target_covers_and_no_target_hides_the_loss_of_another() {
         use CoverageState::{Covered, Failing, Missing, Pending};
         let good = Standing { whole_at: Some(Timestamp::from_nanos(9)), has_succeeded: true, error: None };
         let gone = Standing { whole_at: None, ..good.clone() };
@@ -373,8 +388,11 @@ mod tests {
             (vec![("near", gone.clone())], (Missing, None, true)),
             (vec![("near", gone.clone()), ("by-hand", good.clone())], (Missing, Some(9), true)),
             (vec![("near", unreadable)], (Failing, None, true)),
-            (vec![("near", failed)], (Failing, Some(9), false)),
-            (vec![("near", gone), ("far", good)], (Covered, Some(9), false)),
+            (vec![("near", failed.clone())], (Failing, Some(9), false)),
+            (vec![("near", failed), ("far", good.clone())], (Covered, Some(9), false)),
+            (vec![("near", Standing::default()), ("far", good.clone())], (Covered, Some(9), false)),
+            (vec![("near", gone.clone()), ("near", good.clone())], (Covered, Some(9), false)),
+            (vec![("near", gone), ("far", good)], (Missing, Some(9), true)),
         ] {
             let mut item = Coverage::new(CoverageKind::Volume, "db", 1);
             item.targets = ["near", "far"].map(String::from).into();

@@ -69,9 +69,19 @@ pub async fn outcomes(store: &Store) -> Result<Vec<Outcome>> {
 }
 
 async fn outcome_of(store: &Store, job: &BackupJob, kind: Kind) -> Result<(String, Outcome)> {
-    let key = key(&job.series, &job.target, kind);
-    let target = job.target.clone();
-    let volume = job.volume.clone();
+    outcome_of_series(store, &job.series, &job.target, &job.volume, kind).await
+}
+
+async fn outcome_of_series(
+    store: &Store,
+    series: &str,
+    target: &str,
+    volume: &str,
+    kind: Kind,
+) -> Result<(String, Outcome)> {
+    let key = key(series, target, kind);
+    let target = target.to_owned();
+    let volume = volume.to_owned();
     let old = store.get::<Outcome>(&key).await?.map(|stored| stored.value);
     let old = old.map(|old| (old.success_ns, old.policies, old.damaged_ns, old.left_out));
     let (succeeded_at, policies, damaged_at, left_out) = old.unwrap_or_default();
@@ -115,6 +125,13 @@ pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob, left_ou
         _ => return Ok(batch),
     }
     Ok(batch.put(key, &outcome))
+}
+
+/// Records that a backup could not even be queued.
+pub(crate) async fn record_refusal(store: &Store, series: &str, target: &str, volume: &str, why: String) -> Result<()> {
+    let (key, outcome) = outcome_of_series(store, series, target, volume, Kind::Backup).await?;
+    store.commit(Batch::new().put(key, &Outcome { failure: Some((clock::wall(), why)), ..outcome })).await?;
+    Ok(())
 }
 
 /// Adds to a batch that a job of any kind has found a backup damaged. It counts as a failed verification.
@@ -198,6 +215,15 @@ pub(crate) fn record_damage(batch: Batch, job: &BackupJob) -> Batch {
 /// The time up to which the backups of a job's series may share a damaged object.
 pub(crate) async fn damaged_until(store: &Store, job: &BackupJob) -> Result<Timestamp> {
     Ok(store.get::<Damage>(&damage_key(job)).await?.map_or(Timestamp::EPOCH, |it| it.value.found_ns))
+}
+
+/// As [`damaged_until`], by the label of each series in which damage was found on a target.
+pub(crate) async fn damaged_until_by_series(store: &Store, target: &str) -> Result<BTreeMap<String, Timestamp>> {
+    let of_target = |stored: cairn_service::Stored<Damage>| {
+        let (series, _) = stored.key[DAMAGE.len()..].split_once('/').filter(|(_, name)| *name == target)?;
+        Some((series.to_owned(), stored.value.found_ns))
+    };
+    Ok(store.list(DAMAGE).await?.into_iter().filter_map(of_target).collect())
 }
 
 pub(crate) async fn forget(store: &Store, target: &str) -> Result<()> {

@@ -1,8 +1,7 @@
 //! Backup policies: what goes to a target, how often, and how many of its backups are kept.
 
 use crate::checks::Damaged;
-use crate::coverage::CoverageKind;
-use crate::file_parts::{self, ROOT};
+use crate::file_parts::ROOT;
 use crate::format::Series;
 use crate::requests::{self, Subject};
 use crate::scheduler::{self, BackupPolicyStatus};
@@ -166,20 +165,8 @@ impl BackupPolicy {
     pub(crate) async fn subjects(&self, local: &Local) -> Result<Vec<Result<Subject>>> {
         let has_all_buckets = self.all || self.all_buckets;
         let buckets = if has_all_buckets { Subject::all_buckets(local).await? } else { self.buckets.clone() };
-        let mut paths = self.directories.clone();
-        let mut gaps = Vec::new();
-        if self.all {
-            let mut policies = normalized(local).await?;
-            policies.retain(|other| other.name != self.name);
-            policies.push(self.clone().with_normal_paths()?);
-            for part in file_parts::read(local, &policies).await?.into_iter().filter(|part| !part.is_nested) {
-                match part.kind {
-                    CoverageKind::Files => gaps.push(Err(Error::Refused(file_parts::why_unsaved(&part.path)))),
-                    _ => paths.push(part.path),
-                }
-            }
-        }
-        Ok(Subject::find(local, &paths, &buckets).await.into_iter().chain(gaps).collect())
+        let paths = Vec::from_iter(self.all.then(|| ROOT.to_owned()).into_iter().chain(self.directories.clone()));
+        Ok(Subject::find(local, &paths, &buckets).await)
     }
 
     fn with_normal_paths(mut self) -> Result<Self> {
@@ -213,7 +200,7 @@ impl BackupPolicy {
         }
         self.schedule().check_for("backups")?;
         requests::check_counts([&self.directories, &self.buckets])?;
-        requests::check_apart(&self.directories)?;
+        self.clone().with_normal_paths()?;
         for name in &self.buckets {
             check_bucket_name(name).map_err(|rule| Error::Invalid(format!("{name:?}: {rule}")))?;
         }

@@ -78,18 +78,28 @@ impl Marks {
 
     async fn check_group(&self, storage: &Storage, series: &Series, time: Timestamp, group: u64) -> Result<()> {
         let directory = group_directory(series, time, group);
-        let names = storage.list(directory.clone(), Depth::Children).await?;
+        let names = storage.list(directory.clone(), Depth::NonEmptyChildren).await?;
         let listed = BTreeSet::from_iter(names.iter().filter_map(|name| u64::from_str_radix(name, 16).ok()));
         let numbers = (0..GROUP_SIZE).map(|index| group * GROUP_SIZE + index);
         for number in numbers.filter(|number| self.contains(time, *number) && !listed.contains(number)) {
             let name = format!("{directory}{number:x}");
             // A listing may lag behind.
-            if storage.get(name.clone(), 1).await?.is_none() {
+            if !has_object(storage, name.clone()).await? {
                 return Err(Error::Damaged(format!("object {name} is missing")));
             }
         }
         Ok(())
     }
+}
+
+async fn has_object(storage: &Storage, name: String) -> Result<bool> {
+    Ok(storage.get(name, 1).await?.is_some_and(|start| !start.is_empty()))
+}
+
+/// True if the first object that a restore reads is there. That takes no key.
+pub(crate) async fn has_root(storage: &Storage, backup: &Manifest) -> Result<bool> {
+    let Reference { time_ns: time, number, .. } = backup.root;
+    has_object(storage, format!("{}{number:x}", group_directory(&backup.id.series, time, number / GROUP_SIZE))).await
 }
 
 /// Fails with [`Error::Damaged`] if the index of a backup is damaged, or one of its objects is missing.

@@ -10,7 +10,7 @@ use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::{Error, Local, Result, directories};
 use cairn_env_real::clock;
 use cairn_service::Record;
-use cairn_types::Timestamp;
+use cairn_types::{InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -34,9 +34,6 @@ struct Receipt {
     /// The time in the id of the backup.
     backup_ns: Timestamp,
     restored_ns: Timestamp,
-    /// The items that the backup had left out.
-    #[serde(default)]
-    left_out: u64,
 }
 
 /// What has the name that a restore would give.
@@ -64,6 +61,7 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
     let task = Task::of(&attempt.job)?;
     let result = match task {
         Task::Restore(_) => restore::result(attempt),
+        Task::RestoreDirectory(ref it) if it.within.is_empty() && it.fills_root() => Some(InodeId::ROOT.0),
         _ if task.restores_whole_backup() => {
             attempt.checkpoint::<Checkpoint>().and_then(|checkpoint| checkpoint.result)
         }
@@ -72,10 +70,7 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
     let Some((backup, result)) = task.into_read().zip(result) else { return Ok(()) };
     let add = |old: Option<Receipts>| {
         let mut receipts = old.unwrap_or_default();
-        receipts.restores.insert(
-            0,
-            Receipt { result, backup_ns: backup.time_ns, restored_ns: clock::wall(), left_out: attempt.left_out.get() },
-        );
+        receipts.restores.insert(0, Receipt { result, backup_ns: backup.time_ns, restored_ns: clock::wall() });
         receipts.restores.truncate(RECEIPTS_MAX);
         Ok(Some(receipts))
     };
@@ -88,13 +83,10 @@ pub(crate) async fn results(local: &Local, series: &Series) -> Result<Vec<u64>> 
     Ok(stored.iter().flat_map(|stored| &stored.value.restores).map(|receipt| receipt.result).collect())
 }
 
-/// Says so if the latest restore of a series was that of a partial backup.
-pub(crate) async fn gaps(local: &Local, series: &Series) -> Result<Option<String>> {
+/// When a series was last restored.
+pub(crate) async fn last_time(local: &Local, series: &Series) -> Result<Option<Timestamp>> {
     let stored = crate::store(local).get::<Receipts>(&key(local, series)).await?;
-    let latest = stored.and_then(|stored| stored.value.restores.first().copied());
-    Ok(latest.filter(|receipt| receipt.left_out > 0).map(|Receipt { left_out, backup_ns: backup_time, .. }| {
-        format!("{left_out} item(s), which the partial backup {} could not read", series.backup(backup_time))
-    }))
+    Ok(stored.and_then(|stored| Some(stored.value.restores.first()?.restored_ns)))
 }
 
 /// Tells whether `name` is the result of a whole restore of `backup`.
@@ -129,6 +121,10 @@ fn judge(backup: &Manifest, namesake: Namesake, receipts: &Receipts, now: Timest
         return Standing::Other("is the original, which may have changed since the backup".to_owned());
     }
     let Some(receipt) = receipts.restores.iter().find(|receipt| receipt.result == namesake.id) else {
+        // The root always exists, and is filled.
+        if backup.id.series.kind == SourceKind::Directory && namesake.id == InodeId::ROOT.0 {
+            return Standing::Absent;
+        }
         return Standing::Other("does not come from a whole restore of this backup".to_owned());
     };
     if receipt.backup_ns != backup.id.time_ns {

@@ -4,8 +4,8 @@ mod archives;
 mod restore_plan;
 mod restores;
 
-pub(crate) use archives::{BUCKET_PREFIX, Subject, check_apart, is_below};
-pub(crate) use restores::restore_where;
+pub(crate) use archives::{BUCKET_PREFIX, Subject, is_below};
+pub(crate) use restores::restore_named;
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};
@@ -201,7 +201,6 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
     let target = targets::get(&crate::store(local), Some(target)).await?;
     check_counts([&new.volumes, &new.tags])?;
     check_counts([&new.directories, &new.buckets])?;
-    check_apart(&new.directories)?;
     let has_archives = !new.directories.is_empty() || !new.buckets.is_empty();
     if !has_archives && new.volumes.is_empty() && new.tags.is_empty() && !new.metadata {
         return Err(Error::Invalid("name a volume, a snapshot, a tag, a directory or a bucket".to_owned()));

@@ -2,7 +2,6 @@
 //!
 //! Every agent looks at the clock. The one that first writes the status of a schedule does its run.
 
-use crate::file_parts;
 use crate::format::Series;
 use crate::health::{self, Outcome};
 use crate::policies::{self, BackupPolicy, BackupPolicyInfo};
@@ -17,6 +16,7 @@ use cairn_policy::Policy;
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{AgreedClock, Backoff, Batch, Duty, Handle, Record, Store, Stored};
 use cairn_types::Timestamp;
+use cairn_wire::mds::VolumeInfo;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -254,19 +254,27 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
         if is_wanted(&Vec::from_iter(group.iter().map(|it| it.volume.0.to_string()))[..]).await? {
             match order.submit(local, &group, Vec::new()).await {
                 Ok(jobs) => run.jobs.extend(jobs),
-                Err(error) => drop(run.error.get_or_insert(format!("volume {}: {error}", group[0].name))),
+                Err(error) => {
+                    for VolumeInfo { volume, name, .. } in &group {
+                        health::record_refusal(&store, &volume.0.to_string(), &target.name, name, error.to_string())
+                            .await?;
+                    }
+                    run.error.get_or_insert(format!("volume {}: {error}", group[0].name));
+                }
             }
         }
-    }
-    if (policy.all || !policy.directories.is_empty())
-        && let Err(error) = file_parts::release_divided(local).await
-    {
-        run.error.get_or_insert(error.to_string());
     }
     for subject in policy.subjects(local).await? {
         let queued = match subject {
             Ok(subject) if !is_wanted(&[subject.series.label(local)][..]).await? => continue,
-            Ok(it) => order.submit_archive(local, &it).await.map_err(|error| format!("{}: {error}", it.name)),
+            Ok(subject) => {
+                let queued = order.submit_archive(local, &subject).await;
+                if let Err(error) = &queued {
+                    let series = subject.series.label(local);
+                    health::record_refusal(&store, &series, &target.name, &subject.name, error.to_string()).await?;
+                }
+                queued.map_err(|error| format!("{}: {error}", subject.name))
+            }
             Err(error) => Err(error.to_string()),
         };
         match queued {

@@ -3,10 +3,10 @@
 //! Commands read the target. The agents also store what they find, for the alerts and the metrics.
 //! Format: `docs/formats/backup.md`.
 
-use crate::checks::Damaged;
+use crate::checks;
 use crate::format::{BackupId, Manifest, Series};
 use crate::repository::Repository;
-use crate::{Error, Result, configuration, targets};
+use crate::{Error, Result, configuration, health, presence, targets};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{BackupJob, FINISHED};
 use cairn_records::backups::TARGETS;
@@ -124,8 +124,7 @@ pub(crate) async fn recorded(local: &Local, target: &str) -> cairn_admin::Result
 /// What the target has now. For one that is too large to wait for, the agents' survey stands in.
 pub(crate) async fn present(local: &Local, target: &str) -> cairn_admin::Result<Knowledge> {
     let store = crate::store(local);
-    let known = read_stored(&store, target).await?;
-    if let Ok(outcome) = timeout(COMMAND_TIME_MAX, Box::pin(read_target(local, target, &known))).await {
+    if let Ok(outcome) = timeout(COMMAND_TIME_MAX, Box::pin(read_target(local, target))).await {
         return Ok(outcome.map_or_else(|error| Knowledge::Unreadable(error.to_string()), Knowledge::Surveyed));
     }
     if store.get::<Status>(&status_key(target)).await?.is_none_or(|status| status.value.error.is_some()) {
@@ -138,20 +137,22 @@ fn too_slow(limit: Duration) -> Error {
     Error::Unreachable(format!("it was not read within {} s", limit.as_secs()))
 }
 
-/// `known` saves reading the manifests that were read before.
-async fn read_target(local: &Local, target: &str, known: &BTreeMap<String, (Whole, u64)>) -> Result<Survey> {
+async fn read_target(local: &Local, target: &str) -> Result<Survey> {
     let store = crate::store(local);
     let repository = targets::open(&store, target).await?;
-    let damaged = Damaged::read(&store, target).await?;
+    let checks = checks::of_target(&store, target).await?;
+    let damaged_until = health::damaged_until_by_series(&store, target).await?;
     let lacks_configuration = configuration::is_gone(&store, &repository.storage, target).await?;
     let mut by_series = BTreeMap::<String, Vec<BackupId>>::new();
     for id in repository.ids_of_cluster(&configuration::own_cluster(local)).await? {
-        if id.series.volume != Series::METADATA && !damaged.contains(&id) {
-            by_series.entry(id.series.label(local)).or_default().push(id);
+        let series = id.series.label(local);
+        let until = damaged_until.get(&series).copied();
+        if id.series.volume != Series::METADATA && is_trusted(id.time_ns, checks.get(&id.to_string()), until) {
+            by_series.entry(series).or_default().push(id);
         }
     }
     let find = async |(series, ids): (String, Vec<BackupId>)| {
-        let whole = newest_whole(&repository, &ids, known.get(&series).map(|(whole, _)| *whole)).await?;
+        let whole = newest_whole(&repository, &ids).await?;
         Ok::<_, Error>(whole.map(|whole| (series, whole)))
     };
     let found = futures::stream::iter(by_series).map(&find).buffered(crate::storage::REQUESTS_MAX);
@@ -159,18 +160,22 @@ async fn read_target(local: &Local, target: &str, known: &BTreeMap<String, (Whol
     Ok(Survey { whole, lacks_configuration })
 }
 
+/// A backup from before damage was found in its series may share the damaged object, unless it was verified since.
+fn is_trusted(time: Timestamp, check: Option<&checks::Check>, damaged_until: Option<Timestamp>) -> bool {
+    let is_cleared = Some(time) > damaged_until || check.map(|check| check.checked_ns) > damaged_until;
+    is_cleared && check.is_none_or(|check| check.damage.is_none())
+}
+
 /// `ids` are those of one series, oldest first.
-async fn newest_whole(repository: &Repository, ids: &[BackupId], known: Option<Whole>) -> Result<Option<Whole>> {
+async fn newest_whole(repository: &Repository, ids: &[BackupId]) -> Result<Option<Whole>> {
+    let examine = async |id: &BackupId| match repository.find(id).await? {
+        Some(backup) if presence::has_root(&repository.storage, &backup).await? => Ok(Whole::of(&backup)),
+        _ => Ok(None),
+    };
     for id in ids.iter().rev() {
-        if known.is_some_and(|known| known.time_ns == id.time_ns) {
-            return Ok(known);
-        }
-        let whole = match repository.find(id).await {
-            Err(Error::Damaged(_)) => None,
-            found => found?.as_ref().and_then(Whole::of),
-        };
-        if whole.is_some() {
-            return Ok(whole);
+        match examine(id).await {
+            Ok(None) | Err(Error::Damaged(_)) => {}
+            found => return found,
         }
     }
     Ok(None)
@@ -220,7 +225,7 @@ async fn store_survey(local: &Local, target: &str, now: Timestamp) -> Result<()>
     let place = targets::stored(&store, target).await?;
     let batch = || Batch::new().expect(&place.key, place.revision);
     let known = read_stored(&store, target).await?;
-    let read = timeout(AGENT_TIME_MAX, Box::pin(read_target(local, target, &known))).await;
+    let read = timeout(AGENT_TIME_MAX, Box::pin(read_target(local, target))).await;
     let status = match read.unwrap_or_else(|_| Err(too_slow(AGENT_TIME_MAX))) {
         Ok(survey) => {
             for series in BTreeSet::from_iter(known.keys().chain(survey.whole.keys())) {
@@ -257,6 +262,16 @@ async fn commit_unless_overtaken(store: &Store, batch: Batch) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damage_discredits_the_earlier_backups_until_they_are_verified_again() {
+        let at = Timestamp::from_secs;
+        let passed = |second| checks::Check { checked_ns: at(second), damage: None };
+        let failed = checks::Check { damage: Some("gone".into()), ..passed(9) };
+        assert!(is_trusted(at(1), None, None) && is_trusted(at(6), None, Some(at(5))));
+        assert!(!is_trusted(at(1), None, Some(at(5))) && !is_trusted(at(1), Some(&passed(2)), Some(at(5))));
+        assert!(is_trusted(at(1), Some(&passed(6)), Some(at(5))) && !is_trusted(at(6), Some(&failed), None));
+    }
 
     #[test]
     fn stored_records_are_read() {

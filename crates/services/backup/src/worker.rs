@@ -4,6 +4,7 @@
 //! cannot go on is put back, and this agent leaves it alone for a while.
 
 use crate::access::Access;
+use crate::requests::is_below;
 use crate::tasks::{Attempt, Task};
 use crate::{Error, Result, checks, health};
 use cairn_admin::Local;
@@ -125,14 +126,19 @@ impl Worker {
         let claimed_jobs = queue.iter().filter(|job| claims.iter().any(|it| it.value.job == job.value.id));
         let mut lanes = BTreeSet::new();
         let mut busy = BTreeSet::from_iter(claimed_jobs.map(|it| health::outcome_key(&it.value)));
+        let mut restored_directories = Vec::<String>::new();
         for Stored { key: record, value: job, revision, .. } in queue {
+            // A directory is restored into the result of the one above it.
+            let is_restore = job.kind == Kind::Restore;
+            let awaits_outer = is_restore && restored_directories.iter().any(|outer| is_below(&job.volume, outer));
+            restored_directories.extend((is_restore && job.volume.starts_with('/')).then(|| job.volume.clone()));
             // The backups of a volume are made in order, and so are its deletions. Only those that wait for a key are
             // overtaken, and even then one runs at a time.
             let is_ordered = matches!(job.kind, Kind::Backup | Kind::Prune);
             let lane = health::outcome_key(&job);
             let missing_key = job.encryption_key().filter(|id| self.missing_keys.borrow().contains(*id));
             let is_first = lanes.insert((lane.clone(), missing_key.map(str::to_owned))) && !busy.contains(&lane);
-            let is_next = is_first || !is_ordered || job.state == State::Cancelling;
+            let is_next = ((is_first || !is_ordered) && !awaits_outer) || job.state == State::Cancelling;
             // Jobs with a limit take turns, so that it holds for all of them together.
             let key = match job.bandwidth_limit {
                 1.. if job.state == State::Queued => format!("{CLAIMS}{}", target_pause(&job)),

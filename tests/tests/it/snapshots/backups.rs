@@ -6,6 +6,7 @@ mod coverage;
 mod directories;
 mod gaps;
 mod lost_site;
+mod readers;
 mod worst_day;
 
 use super::{Disk, KIB, MIB, check, done, json, refused, snapshot_names};

@@ -47,7 +47,11 @@ impl ClusterVolumes {
             return Ok(volume.clone());
         }
         // The exclusive lease fences whatever an earlier owner still has in flight.
-        let id = self.cluster.volume(&self.name(segment)).await?.volume;
+        let id = match self.cluster.volume(&self.name(segment)).await {
+            // A recovery of the metadata has not known its name, so waiting would not help.
+            Err(error) if error.is_not_found() => return Err(Error::Damaged(error.to_string())),
+            found => found?.volume,
+        };
         let volume = self.cluster.open(ChainOf::Volume(id), false).await?;
         self.open.borrow_mut().insert(segment, (volume.clone(), Instant::now()));
         Ok(volume)

@@ -74,6 +74,9 @@ pub(crate) struct State {
     /// How often a bucket was listed again, because versions had vanished.
     #[serde(default)]
     pub relistings: u32,
+    /// A version of the base was missing after the first page of a listing. It may have moved to an earlier page.
+    #[serde(default)]
+    pub may_have_missed_move: bool,
     /// When an agent first lacked the key of an item.
     #[serde(default)]
     pub key_missed_ns: Option<Timestamp>,
@@ -94,7 +97,8 @@ impl State {
     /// Starts another comparison if versions have vanished, since they may have moved to other keys. Call it when all
     /// that is queued is sent.
     pub fn list_again(&mut self) -> bool {
-        let is_wanted = self.vanished > 0 && self.relistings < RELISTINGS_MAX;
+        let may_have_missed_move = std::mem::take(&mut self.may_have_missed_move);
+        let is_wanted = (self.vanished > 0 || may_have_missed_move) && self.relistings < RELISTINGS_MAX;
         if is_wanted {
             self.relistings += 1;
             self.vanished = 0;

@@ -8,6 +8,7 @@ use crate::format::rows::{DirectoryHeader, INODES, numbered};
 use crate::format::{Entry, Node, StorageAttributes, Value};
 use crate::{Error, Result};
 use cairn_admin::Error::{Invalid, NotFound};
+use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::quotas::QuotaChange;
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::encryption::KeyId;
@@ -101,6 +102,26 @@ pub(crate) struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     pub async fn read(reading: &Reading<'_>, catalogue: &'a Catalogue<'a>, top: &Located, path: &str) -> Result<Self> {
+        Self::read_without(reading, catalogue, top, path, &[]).await
+    }
+
+    /// It lacks the directories with the paths `omitted`, which are relative to the top of the backup.
+    pub async fn read_without(
+        reading: &Reading<'_>,
+        catalogue: &'a Catalogue<'a>,
+        top: &Located,
+        path: &str,
+        omitted: &[String],
+    ) -> Result<Self> {
+        let mut omitted_inodes = BTreeSet::new();
+        for path in omitted {
+            match find(catalogue, &names_within(path.as_bytes())?).await {
+                Ok(found) => drop(omitted_inodes.insert(found.inode)),
+                // The walk meets the same damage.
+                Err(Error::Other(NotFound(_) | Invalid(_)) | Error::Damaged(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
         let folder = |(parent, name, inode): Name| Folder { inode, parent, name, key: None, storage: None };
         let top_file = (top.node.kind != InodeKind::Directory).then_some(top.inode);
         let mut tree = Self { catalogue, folders: vec![folder((0, Vec::new(), 0))], top_file, path: path.to_owned() };
@@ -108,7 +129,7 @@ impl<'a> Tree<'a> {
         let mut seen = BTreeSet::from([top.inode]);
         let mut cursor = Cursor::default();
         while let Some(names) = cursor.next(&tree, reading, true).await? {
-            for name in names {
+            for name in names.into_iter().filter(|name| !omitted_inodes.contains(&name.2)) {
                 if seen.insert(name.2) {
                     tree.folders.push(folder(name))
                 } else {
@@ -126,6 +147,16 @@ impl<'a> Tree<'a> {
             }
         }
         Ok(tree)
+    }
+
+    /// The names in the top.
+    pub async fn top_names(&self, reading: &Reading<'_>) -> Result<Vec<Vec<u8>>> {
+        let mut all = Vec::from_iter(self.folders.iter().filter(|it| it.parent == 1).map(|it| it.name.clone()));
+        let mut cursor = Cursor::default();
+        while let Some(names) = cursor.next(self, reading, false).await?.filter(|_| cursor.folder == 1) {
+            all.extend(names.into_iter().map(|(_, name, _)| name));
+        }
+        Ok(all)
     }
 
     /// The path that a name had, quoted.

@@ -22,28 +22,6 @@ pub(crate) fn is_below(inner: &str, outer: &str) -> bool {
     outer.starts_with('/') && Path::new(inner) != Path::new(outer) && Path::new(inner).starts_with(outer)
 }
 
-/// Refuses directories of which one is below another, since only one of them can have snapshots.
-pub(crate) fn check_apart(paths: &[String]) -> Result<()> {
-    let paths = paths.iter().map(|path| directories::normalized(path)).collect::<Result<Vec<_>>>()?;
-    match paths.iter().find_map(|inner| Some((inner, paths.iter().find(|outer| is_below(inner, outer))?))) {
-        Some((inner, outer)) => {
-            Err(Error::Invalid(format!("{inner:?} is below {outer:?}, whose backup includes it; name only one")))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Adds the way out to the error of a snapshot, if a directory above or below `path` has snapshots.
-async fn with_advice(local: &Local, path: &str, error: Error) -> Error {
-    let roots = directory_snapshots::roots(local).await.unwrap_or_default();
-    let advice = match roots.iter().find(|root| is_below(path, &root.path) || is_below(&root.path, path)) {
-        Some(root) if is_below(path, &root.path) => format!("back up {:?}, which includes it", root.path),
-        Some(root) => format!("back up {:?} by itself", root.path),
-        None => return error,
-    };
-    Error::Refused(format!("{error}; {advice}, or delete those: `cairn directory snapshot list` shows them"))
-}
-
 /// A directory or a bucket to back up.
 pub(crate) struct Subject {
     pub series: Series,
@@ -122,10 +100,7 @@ impl Order<'_> {
                 let inode = series.volume;
                 let label = save::snapshot_name(&self.target.name);
                 directory_snapshots::await_index(local).await?;
-                let taken = match local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await {
-                    Ok(taken) => taken,
-                    Err(error) => return Err(with_advice(local, name, error.into()).await),
-                };
+                let taken = local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await?;
                 let snapshot = SnapshotRecord {
                     name: label,
                     id: taken.id.0.to_string(),
@@ -216,7 +191,8 @@ impl NewRestore {
         if manifest.id.series.kind == SourceKind::Directory {
             let (within, to) = self.paths(manifest)?;
             let overrides = self.overriding(VolumeSettings::default());
-            let task = restore_directory::Restore { backup, within, to, overwrite, salvage, overrides };
+            let nesting = restore_directory::Nesting::default();
+            let task = restore_directory::Restore { backup, within, to, overwrite, salvage, overrides, nesting };
             task.check(local, task.within.is_empty()).await?;
             return Ok(Task::RestoreDirectory(task));
         }
@@ -275,10 +251,9 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_which_one_is_below_another_are_refused() {
-        let check = |paths: [&str; 2]| check_apart(&paths.map(str::to_owned));
-        assert!(check(["/a", "/ab"]).is_ok() && check(["/a", "a/"]).is_ok());
-        assert!(check(["a//b", "/a/"]).is_err() && check(["/", "/a"]).is_err());
+    fn only_a_directory_is_below_another() {
+        assert!(is_below("/a/b", "/a") && is_below("/a", "/"));
+        assert!(!is_below("/ab", "/a") && !is_below("/a/", "/a"));
         assert!(!is_below("bucket/b", "bucket"));
     }
 

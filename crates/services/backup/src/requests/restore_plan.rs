@@ -4,12 +4,14 @@ use super::archives::is_below;
 use super::{NewRestore, Restoring};
 use crate::archive::catalogue::Catalogue;
 use crate::archive::files;
+use crate::file_parts::ROOT;
 use crate::format::{Manifest, Series, SourceKind};
 use crate::objects::Objects;
 use crate::receipts::{self, Standing};
 use crate::repository::Repository;
 use crate::space::{Budget, Demand};
 use crate::targets;
+use crate::tasks::archive::restore_directory::Nesting;
 use crate::tasks::archive::{buckets, restore_bucket};
 use crate::tasks::{self, Task, restore};
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
@@ -25,6 +27,10 @@ use tokio::time::Instant;
 /// How long a request reads catalogues to learn their sizes. The jobs measure the rest.
 const MEASURING_TIME_MAX: Duration = Duration::from_secs(10);
 
+fn is_later(one: &Manifest, other: &Manifest) -> bool {
+    one.id.series.cluster == other.id.series.cluster && one.point_in_time() > other.point_in_time()
+}
+
 pub(super) struct RestorePlan<'a> {
     local: &'a Local,
     target: &'a str,
@@ -38,6 +44,8 @@ pub(super) struct RestorePlan<'a> {
     jobs: Vec<BackupJob>,
     /// The directories that are restored or will be, each with its backup.
     directories: Vec<(String, Manifest)>,
+    /// With `all`, the chosen directories, each with its backup.
+    chosen_directories: Vec<(String, Manifest)>,
     report: Restoring,
 }
 
@@ -56,6 +64,7 @@ impl<'a> RestorePlan<'a> {
             unfinished: queued.filter(|job| job.kind == Kind::Restore).collect(),
             jobs: Vec::new(),
             directories: Vec::new(),
+            chosen_directories: Vec::new(),
             report,
         })
     }
@@ -63,7 +72,11 @@ impl<'a> RestorePlan<'a> {
     /// With `all`, a backup that cannot be restored is skipped. Otherwise nothing is queued then.
     pub async fn submit(mut self, mut chosen: Vec<Manifest>) -> Result<Restoring> {
         // A directory comes before those below it.
-        chosen.cold_sort_by_key(|backup| backup.name.trim_end_matches('/').matches('/').count().max(1));
+        let depth = |backup: &Manifest| backup.name.trim_end_matches('/').matches('/').count().max(1);
+        chosen.cold_sort_by_key(|backup| if backup.name == ROOT { 0 } else { depth(backup) });
+        for backup in chosen.iter().filter(|it| self.request.all && it.id.series.kind == SourceKind::Directory) {
+            self.chosen_directories.push((self.request.destination(backup)?, backup.clone()));
+        }
         for backup in chosen {
             let name = self.request.destination(&backup)?;
             match self.add(&backup, &name).await {
@@ -91,7 +104,10 @@ impl<'a> RestorePlan<'a> {
             return Ok(());
         }
         self.check_other_restores(id.series.kind, name)?;
-        let task = self.task(backup, name).await?;
+        let mut task = self.task(backup, name).await?;
+        if let Task::RestoreDirectory(task) = &mut task {
+            task.nesting = self.nesting(backup, name);
+        }
         let mut job = tasks::job(self.local, self.target, &id.series, name, &task);
         job.subject = format!("{name} from {id}");
         job.bandwidth_limit = self.request.bandwidth_limit;
@@ -113,9 +129,6 @@ impl<'a> RestorePlan<'a> {
         if let Some(outer) = self.superseding(backup, name).await {
             return Ok(Some(format!("is left out, because the later backup of {outer} includes it")));
         }
-        if name == "/" {
-            return Ok(None);
-        }
         match receipts::standing(self.local, backup, name).await? {
             Standing::Absent => Ok(None),
             Standing::Restored => Ok(Some("is restored already".to_owned())),
@@ -129,16 +142,25 @@ impl<'a> RestorePlan<'a> {
 
     /// The directory above `name` whose backup is known to hold a later state of it.
     async fn superseding(&self, inner: &Manifest, name: &str) -> Option<&str> {
-        let (path, outer) = self.directories.iter().rfind(|(path, _)| is_below(name, path))?;
-        let is_later =
-            outer.id.series.cluster == inner.id.series.cluster && outer.point_in_time() > inner.point_in_time();
-        if !is_later {
+        let above = self.directories.iter().filter(|(path, _)| is_below(name, path));
+        let (path, outer) = above.max_by_key(|(_, outer)| outer.point_in_time())?;
+        if !is_later(outer, inner) {
             return None;
         }
         let objects = self.open(outer).await?;
         let within = names_within(name.strip_prefix(path.as_str())?.as_bytes()).ok()?;
         let found = files::find(&Catalogue::new(&objects, Some(outer.root)), &within).await.ok()?;
         (found.node.kind == InodeKind::Directory).then_some(path)
+    }
+
+    fn nesting(&self, backup: &Manifest, name: &str) -> Nesting {
+        let later =
+            self.chosen_directories.iter().filter(|(path, inner)| is_below(path, name) && is_later(inner, backup));
+        let mut jobs = self.unfinished.iter().chain(&self.jobs);
+        Nesting {
+            omitted: later.map(|(path, _)| path[name.len()..].to_owned()).collect(),
+            outer: jobs.rfind(|job| is_below(name, &job.volume)).and_then(|job| Task::of(job).ok()?.into_read()),
+        }
     }
 
     fn check_other_restores(&self, kind: SourceKind, name: &str) -> Result<()> {
@@ -150,7 +172,7 @@ impl<'a> RestorePlan<'a> {
                 )));
             }
             // The restore of the inner one would make its parents, and so take the name of the outer one.
-            if is_below(name, other) {
+            if is_below(name, other) && !self.directories.iter().any(|(path, _)| self.request.all && path == other) {
                 return Err(Error::Refused(format!("it is below {other}, whose restore must finish first")));
             }
         }

@@ -178,20 +178,22 @@ impl NewRestore {
 /// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
 #[boxed]
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
-    restore_where(local, target, new, &LaterNames::default(), &|_| true).await
+    restore_named(local, target, new, &LaterNames::default()).await
 }
 
-/// The same for some of the chosen backups.
-pub(crate) async fn restore_where(
+/// The same with the names that the volumes have got since their backups.
+pub(crate) async fn restore_named(
     local: &Local,
     target: &str,
     new: &NewRestore,
     names: &LaterNames,
-    is_wanted: &dyn Fn(&Manifest) -> bool,
 ) -> Result<Restoring> {
     new.check()?;
-    let Everything { backups: mut chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
-    chosen.retain(is_wanted);
+    let Everything { backups: chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
+    // Its deletion may have been a part of the disaster.
+    for Manifest { name, id, .. } in chosen.iter().filter(|backup| names.lacks(backup)) {
+        warnings.push(format!("{name} ({id}) is restored too, although the site no longer used it"));
+    }
     new.check_parts(&chosen)?;
     if new.name.is_some() && chosen.len() > 1 {
         return Err(Error::Invalid(format!(

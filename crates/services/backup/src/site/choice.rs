@@ -5,11 +5,12 @@ use super::{NewRecovery, journal};
 use crate::configuration::document::Configuration;
 use crate::configuration::file::{self, ConfigurationId, Sealed};
 use crate::configuration::own_cluster;
-use crate::format::{BackupId, SHOWN_DIGITS, Series, SourceKind};
+use crate::format::{BackupId, SHOWN_DIGITS, Series};
+use crate::receipts;
 use crate::repository::Repository;
 use crate::storage::Storage;
 use cairn_admin::{Error, Local, Result};
-use cairn_types::{InodeId, Timestamp};
+use cairn_types::Timestamp;
 use std::collections::BTreeMap;
 
 pub(super) struct Choice {
@@ -17,8 +18,6 @@ pub(super) struct Choice {
     previous: Option<ConfigurationId>,
     /// Its cluster has backups of volumes, directories or buckets there.
     pub has_data: bool,
-    /// Its newest backup of a directory is one of `/`, which then stands for all of them.
-    pub has_whole_tree: bool,
     pub warnings: Vec<String>,
 }
 
@@ -97,7 +96,12 @@ pub(super) async fn choose(local: &Local, repository: &Repository, request: &New
     let warnings =
         passed_over.map(|other| format!("cluster {} on this target is passed over", other.describe())).collect();
     ids.retain(|id| id.cluster == site.id);
-    match named.or(begun.filter(|id| id.cluster == site.id)) {
+    let begun = begun.filter(|id| id.cluster == site.id);
+    if let Some(begun) = begun.as_ref().filter(|_| request.take_over && !request.force && named.is_none()) {
+        let newest = data.iter().rfind(|backup| backup.series.cluster == site.id);
+        check_drill_is_current(local, ids.last().is_some_and(|newest| newest > begun), newest).await?;
+    }
+    match named.or(begun) {
         Some(last) => ids.retain(|id| *id <= last),
         None => ids.retain(|id| request.data.before_ns.is_none_or(|cutoff| id.time_ns < Timestamp::from_nanos(cutoff))),
     }
@@ -106,10 +110,20 @@ pub(super) async fn choose(local: &Local, repository: &Repository, request: &New
         let advice = "`cairn backup restore --all` restores the data alone";
         Error::NotFound(format!("cluster {} has no backup of its configuration{when}; {advice}", site.describe()))
     })?;
-    data.retain(|backup| backup.series.cluster == site.id && backup.series.kind == SourceKind::Directory);
-    data.retain(|backup| request.data.before_ns.is_none_or(|cutoff| backup.time_ns < Timestamp::from_nanos(cutoff)));
-    let has_whole_tree = data.last().is_some_and(|newest| newest.series.volume == InodeId::ROOT.0);
-    Ok(Choice { id, previous: ids.pop(), has_data: site.has_data, has_whole_tree, warnings })
+    Ok(Choice { id, previous: ids.pop(), has_data: site.has_data, warnings })
+}
+
+/// Taking over after an old drill would revive its users, and send its data to the original's targets and peers.
+async fn check_drill_is_current(local: &Local, has_later_settings: bool, newest: Option<&BackupId>) -> Result<()> {
+    let has_later_data = match newest {
+        Some(backup) => receipts::last_time(local, &backup.series).await?.is_some_and(|time| time < backup.time_ns),
+        None => false,
+    };
+    if (has_later_settings || has_later_data) && journal::is_paused(&crate::store(local)).await? {
+        let advice = "recover into a new cluster, or give --force to take over with the older settings and data";
+        return Err(Error::Refused(format!("the site has made backups since this drill; {advice}")));
+    }
+    Ok(())
 }
 
 impl Choice {

@@ -4,6 +4,7 @@ use super::{Item, ItemState, Recovered};
 use crate::configuration::document::{Configuration, Holding};
 use crate::format::{SHOWN_DIGITS, Series, SourceKind};
 use crate::receipts;
+use crate::requests::is_below;
 use cairn_admin::{Local, Result, directories, volumes};
 use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
@@ -17,14 +18,17 @@ impl Holdings {
         let volumes = volumes::infos(&local.cluster).await?;
         let names = BTreeMap::from_iter(volumes.iter().map(|info| (info.volume.0, &info.name)));
         let mut restored = BTreeMap::new();
-        let has_whole_tree = !super::whole_tree::restored_inodes(local, cluster).await?.is_empty();
+        // The inventory has a directory before those below it.
+        let mut restored_directories = Vec::<&str>::new();
         for holding in &content.inventory {
             let series = Series { cluster: cluster.to_owned(), volume: holding.id, kind: holding.kind.source() };
             let mut results = receipts::results(local, &series).await?;
             if series.is_own(local) {
                 results.insert(0, holding.id);
             }
-            if has_whole_tree && series.kind == SourceKind::Directory && results.is_empty() {
+            if series.kind == SourceKind::Directory && !results.is_empty() {
+                restored_directories.push(&holding.name);
+            } else if restored_directories.iter().any(|outer| is_below(&holding.name, outer)) {
                 results.extend(directories::get(local, &holding.name).await.ok().map(|directory| directory.inode));
             }
             if series.kind.is_volume() {

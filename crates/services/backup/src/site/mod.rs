@@ -10,12 +10,11 @@ mod holdings;
 mod journal;
 mod keyring;
 mod plan;
-mod whole_tree;
 
 use crate::configuration::ConfigurationBackup;
 use crate::configuration::document::Configuration;
 use crate::configuration::file::ConfigurationId;
-use crate::format::{Manifest, Series, SourceKind};
+use crate::format::{Series, SourceKind};
 use crate::later_names::LaterNames;
 use crate::repository::Repository;
 use crate::requests::{self, NewRestore, Restoring};
@@ -29,7 +28,6 @@ pub(crate) use journal::is_paused;
 use keyring::Keyring;
 use plan::Stage;
 use serde::Serialize;
-use std::cell::RefCell;
 
 /// What a recovery can leave out.
 pub const PARTS: [&str; 14] = [
@@ -126,7 +124,6 @@ pub struct Recovery<'a> {
     /// The name of the target in this cluster.
     target: String,
     has_data: bool,
-    has_whole_tree: bool,
     holdings: Holdings,
     /// The outcome so far.
     pub report: Recovered,
@@ -157,7 +154,6 @@ impl<'a> Recovery<'a> {
             content,
             keyring,
             has_data: choice.has_data,
-            has_whole_tree: choice.has_whole_tree,
             holdings: Holdings::default(),
             report: Recovered { cluster, configuration, items: Vec::new(), warnings },
         })
@@ -205,36 +201,7 @@ impl<'a> Recovery<'a> {
             return Ok(Restoring { jobs: Vec::new(), skipped: Vec::new(), warnings: Vec::new() });
         }
         let request = NewRestore { all: true, cluster: Some(self.id.cluster.clone()), ..self.request.data.clone() };
-        let names = self.later_names();
-        let warnings = RefCell::new(Vec::new());
-        let is_wanted = |backup: &Manifest| {
-            // Its deletion may have been a part of the disaster.
-            if names.lacks(backup) {
-                let text =
-                    format!("{} ({}) is restored too, although the site no longer used it", backup.name, backup.id);
-                warnings.borrow_mut().push(text);
-            }
-            let is_in_tree = self.has_whole_tree && backup.id.series.kind == SourceKind::Directory;
-            if is_in_tree && backup.name != "/" {
-                let text = format!("{} ({}) is left out, because the backup of / is later", backup.name, backup.id);
-                warnings.borrow_mut().push(text);
-            }
-            let is_divided = !self.has_whole_tree && backup.name == "/";
-            if is_divided {
-                let text = format!("/ ({}) is left out, because its directories have later backups", backup.id);
-                warnings.borrow_mut().push(text);
-            }
-            !is_in_tree && !is_divided
-        };
-        let mut begun =
-            Box::pin(requests::restore_where(self.local, &self.target, &request, &names, &is_wanted)).await?;
-        begun.warnings.extend(warnings.take());
-        if self.has_whole_tree
-            && let Err(error) = whole_tree::queue(self.local, &self.target, request, &mut begun).await
-        {
-            begun.skipped.push(format!("/: {error}"));
-        }
-        Ok(begun)
+        Box::pin(requests::restore_named(self.local, &self.target, &request, &self.later_names())).await
     }
 
     fn later_names(&self) -> LaterNames {
@@ -256,17 +223,6 @@ impl<'a> Recovery<'a> {
     pub async fn finish(mut self) -> Result<Recovered> {
         self.holdings = Holdings::read(self.local, &self.content, &self.id.cluster).await?;
         if !self.skips("data") {
-            if self.has_whole_tree
-                && let Err(error) = whole_tree::move_up(self.local, &self.id.cluster).await
-            {
-                let detail = Some(error.to_string());
-                self.report.items.push(Item {
-                    part: "data",
-                    name: "directory /".to_owned(),
-                    state: ItemState::Failed,
-                    detail,
-                });
-            }
             self.holdings.compare(&self.content, &self.id.cluster, &mut self.report);
         }
         self.run(Stage::AfterData).await?;

@@ -112,7 +112,7 @@ impl Demand {
         let catalogue = Catalogue::new(objects, Some(backup.root));
         let reading = Reading::survey(objects, task.salvage);
         let top = files::find(&catalogue, &names_within(&task.within)?).await?;
-        let tree = Tree::read(&reading, &catalogue, &top, &backup.name).await?;
+        let tree = Tree::read_without(&reading, &catalogue, &top, &backup.name, &task.nesting.omitted).await?;
         let mut files = Files::new(&tree);
         let mut linked = BTreeSet::new();
         let mut demand = Self::default();

@@ -76,7 +76,8 @@ impl Directory {
             let Ok(name) = entry.file_name().into_string() else { continue };
             match (entry.file_type().map_err(failed)?.is_dir(), depth) {
                 (true, Depth::All) => self.walk(base, &format!("{relative}{name}/"), depth, names)?,
-                (true, Depth::Children) => names.push(format!("{name}/")),
+                (true, _) => names.push(format!("{name}/")),
+                (false, Depth::NonEmptyChildren) if entry.metadata().is_ok_and(|found| found.len() == 0) => {}
                 (false, _) => names.push(format!("{relative}{name}")),
             }
             check_count(names, relative)?;

@@ -31,6 +31,8 @@ const SETTLE_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) enum Depth {
     /// Objects and directories directly below the prefix. The names of directories end in a slash.
     Children,
+    /// As `Children`, without the empty files that the crash of a file server can leave.
+    NonEmptyChildren,
     /// All objects below it.
     All,
 }

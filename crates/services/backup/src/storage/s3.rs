@@ -170,7 +170,7 @@ impl Backend for S3 {
             // The names of a target need no encoding, and not every service has one.
             action.query_mut().remove("encoding-type");
             action.with_prefix(whole.clone());
-            if depth == Depth::Children {
+            if depth != Depth::All {
                 action.with_delimiter("/");
             }
             if let Some(token) = token.clone() {

@@ -131,7 +131,10 @@ fn an_encrypted_backup_shows_no_name_and_no_content_of_a_directory_or_a_bucket()
     fs::create_dir(root.join("vault")).expect("mkdir");
     done(&cluster, &format!("file set {} encryption=main", root.join("vault").display()));
     fs::write(root.join("vault/file"), noise(100 * KIB)).expect("write");
+    fs::write(root.join("beside"), "beside the vault").expect("write");
     refused(&cluster, "backup create --directory /data", 1, "its backup needs a key");
+    let listed = done(&cluster, "backup ls /data") + &done(&cluster, "backup ls /data vault");
+    assert!(listed.contains("beside") && listed.contains("left_out"), "{listed}");
     done(&cluster, &format!("backup target create sealed {} --encrypt main", sealed.display()));
     done(&cluster, "backup create --directory /data --bucket docs --target sealed");
     assert_eq!(shown(&sealed), [false; 8]);

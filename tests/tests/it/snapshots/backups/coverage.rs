@@ -80,15 +80,23 @@ fn all_is_everything_also_beside_directories_with_snapshots_and_a_drill_changes_
         assert_eq!(item(&old, name)["state"], "covered", "{name}");
     }
 
-    done(&old, "backup policy set p --directory /srv/home");
+    fs::create_dir(old.mount().join("srv/new")).expect("mkdir");
+    for path in ["/srv/home", "/srv/new"] {
+        done(&old, &format!("directory snapshot create {path} monday"));
+        assert!(item(&old, path)["last_snapshot_ns"].is_u64());
+    }
+    assert_eq!([&item(&old, "/srv/home")["state"], &item(&old, "/srv/new")["state"]], ["covered", "pending"]);
+
+    // `/srv/www` gets an earlier backup than `/`, and `/srv/home` a later one.
+    done(&old, "backup create --directory /srv/www");
+    for (path, text) in [("srv/loose", "loose"), ("srv/www/index", "welcome"), ("srv/home/old", "old")] {
+        fs::write(old.mount().join(path), text).expect("write");
+    }
     run_policy(&old);
-    done(&old, "directory snapshot create /srv/home monday");
-    assert!(item(&old, "/srv/home")["last_snapshot_ns"].is_u64());
     done(&old, "backup coverage --check");
-    fs::write(old.mount().join("srv/loose"), "").expect("write");
-    refused(&old, "backup policy run p", 1, "the files directly in /srv cannot be saved");
-    assert_eq!(item(&old, "/srv")["unprotected"], true);
-    done(&old, "job wait");
+    fs::rename(old.mount().join("srv/home/old"), old.mount().join("srv/home/new")).expect("rename");
+    done(&old, "backup create --directory /srv/home");
+    assert_eq!(item(&old, "/srv/home")["last_backup_ns"], backups(&old, "").pop().expect("a backup")["created_ns"]);
     done(&old, "backup configuration save");
     drop(old);
 
@@ -96,15 +104,25 @@ fn all_is_everything_also_beside_directories_with_snapshots_and_a_drill_changes_
     S3::at("", &json(&new, "s3 user create spare")).start(&mut new, "s3", &["--shards", "2"]);
     let before = files(safe.path());
     let recover = format!("backup recover-site {} --key-file {}", safe.path().display(), secret_file(&new));
-    refused(&new, &recover, 1, "1 item(s) are not back");
-    poll("the file is back", HANGS, || fs::read(new.mount().join("srv/www/index")).ok().filter(|it| it == b"hello"));
+    done(&new, "directory create /srv");
+    let forced = new.cairn(&Vec::from_iter(recover.split(' ').chain(["--force"])));
+    assert!(forced.code == 1 && forced.stdout.contains("rename these"), "{}{}", forced.stdout, forced.stderr);
+    refused(&new, "directory show /srv/home", 1, "does not exist");
+    done(&new, "directory delete /srv");
+    for _ in 0..2 {
+        done(&new, &recover);
+    }
+    let read = |path: &str| fs::read_to_string(new.mount().join(path)).ok();
+    poll("the files are back", HANGS, || read("srv/home/new"));
+    let texts = ["srv/loose", "srv/www/index", "srv/home/new", "srv/home/old"].map(read);
+    assert_eq!(texts.each_ref().map(Option::as_deref), [Some("loose"), Some("welcome"), Some("old"), None]);
     done(&new, "s3 bucket show docs");
     poll("an alert tells of the pause", HANGS, || {
         done(&new, "alert list -o json").contains("--take-over").then_some(())
     });
     assert_eq!((json(&new, "backup policy list"), files(safe.path())), (json!([]), before));
 
-    done(&new, &format!("{recover} --skip data --take-over"));
+    done(&new, &format!("{recover} --take-over"));
     assert_eq!(json(&new, "backup policy show p")["policy"]["all"], true);
     assert_eq!(json(&new, "backup target list")[0]["metadata"], true);
     run_policy(&new);

@@ -207,7 +207,7 @@ fn a_backup_of_the_root_returns_to_the_root_and_a_missing_volume_is_named() {
     for host in ["app2", "app3"] {
         refused(&new, &recover, 1, "3 item(s) are not back");
         check_tree(&new.mount().join("projects"), &tree);
-        assert!(!new.mount().join("recovered-root").exists());
+        assert!(!super::readers::has_unfinished_restore(&new));
         done(&new, &format!("nvme host create fast nqn.2014-08.org.example:{host}"));
     }
     assert!(

@@ -1,10 +1,10 @@
 //! Compares the listing of a bucket with the catalogue, and reads the versions that are new.
 
-use super::needs_key;
+use super::unencryptable;
 use crate::access::of_store;
 use crate::archive::builder::{Builder, Stage};
 use crate::archive::catalogue::{RowChange, Scan};
-use crate::archive::sending::{Opened, Pending, Source};
+use crate::archive::sending::{self, Opened, Pending, Source};
 use crate::archive::{left_out, malformed, versions};
 use crate::format::rows::{VERSIONS, object_of};
 use crate::format::{Content, Row, Value, version_key};
@@ -89,7 +89,9 @@ impl BucketSource {
             let end = last.as_ref().map_or(vec![VERSIONS + 1], |last| [&last[..], &[0][..]].concat());
             let mut scan = Scan::range(vec![VERSIONS], end).after(&after);
             while let Some(rows) = scan.rows(&builder.catalogue).await? {
-                builder.apply(self.reconcile(rows, &mut listed).await?).await?;
+                let changes = self.reconcile(rows, &mut listed).await?;
+                builder.state.may_have_missed_move |= !after.is_empty() && changes.iter().any(|(_, row)| row.is_none());
+                builder.apply(changes).await?;
                 builder.checkpoint_if_due().await?;
             }
             for (key, object) in listed {
@@ -98,6 +100,10 @@ impl BucketSource {
                 Pending { key: key.clone(), size, hint, ..Pending::default() }.queue(builder, &key);
             }
             builder.state.stage = last.map_or(Stage::Sending, |last| Stage::Comparing(hex::encode(&last)));
+            // Short-lived objects would not outlast the rest of a long listing.
+            if builder.state.relistings > 0 {
+                Box::pin(sending::send_pending(builder, self)).await?;
+            }
             builder.checkpoint_if_due().await?;
         }
         Ok(())
@@ -151,7 +157,7 @@ impl Source for BucketSource {
             };
             let version = &export.version;
             if !self.has_key && !version.has_customer_key() && version.key_source() != Ok(None) {
-                return Err(needs_key(&format!("object {key:?} of bucket {}", self.bucket.name)).into());
+                return Err(unencryptable(&format!("object {key:?}")));
             }
             let position = version_key(&key, version.object.sequence);
             let bytes = version.encode();

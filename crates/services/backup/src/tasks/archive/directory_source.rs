@@ -1,7 +1,7 @@
 //! Finds what differs between two snapshots of a directory, and reads the files of the later one. Times play no part.
 
 use super::namespace::Namespace;
-use super::{needs_key, parents};
+use super::{parents, unencryptable};
 use crate::access::{FileSession, OpenFile};
 use crate::archive::builder::{Builder, Stage};
 use crate::archive::catalogue::{RowChange, Scan};
@@ -280,9 +280,6 @@ impl DirectorySource {
     async fn examine(&self, node: SnapshotNode, old: Option<Content>) -> Result<Finding> {
         let inode = node.attr.inode;
         let kind = node.attr.kind;
-        if node.key.is_some() && !self.has_key {
-            return Err(needs_key(&format!("the file or directory with inode {}", inode.0)).into());
-        }
         let key = numbered(INODES, inode.0);
         let bytes = self.describe(&node).await?.encode();
         let size = if kind == InodeKind::File { node.attr.size } else { 0 };
@@ -458,6 +455,9 @@ impl sending::Source for DirectorySource {
     async fn open(&self, pending: &Pending) -> Result<Option<Opened<FileReader>>> {
         let source = cairn_wire::decode::<Source>("the source of a file", &pending.hint).ok();
         let (inode, source) = number_of(&pending.key).zip(source).ok_or_else(|| malformed(&pending.key))?;
+        if !self.has_key && Node::decode(&pending.bytes).is_none_or(|node| node.key.is_some()) {
+            return Err(unencryptable("the file"));
+        }
         let reader = FileReader::new(self.snapshot, InodeId(inode), source);
         Ok(Some(Opened {
             key: pending.key.clone(),

@@ -67,6 +67,11 @@ fn write_outcome(attempt: &Attempt, reading: &Reading<'_>) -> Result<()> {
     }
 }
 
+/// Leaves an encrypted file or object out of a backup that has no key.
+fn unencryptable(subject: &str) -> Error {
+    Error::BadItem(needs_key(subject).to_string())
+}
+
 /// The error for encrypted data in a backup that has no key.
 pub(crate) fn needs_key(subject: &str) -> cairn_admin::Error {
     let advice = "give --encrypt KEY, or a key to the target";

@@ -128,10 +128,14 @@ impl Namespace<'_> {
         Ok(pairs.iter().find(|(name, _)| name == "encryption").and_then(|(_, id)| KeyId::parse(id)))
     }
 
-    /// Gives an empty directory a key, or the one named `spare` if the cluster lacks that.
+    /// Gives an empty directory a key, or the one named `spare` if the cluster lacks that. A backup without a key
+    /// has no spare, and no content that was encrypted, so the directory then stays plain.
     pub async fn encrypt(self, directory: InodeId, key: KeyId, spare: Option<&str>) -> Result<()> {
         let name = match keys::find(self.0, &key.to_string()).await {
-            Err(error) if error.is_not_found() => spare.ok_or(error)?.to_owned(),
+            Err(error) if error.is_not_found() => match spare {
+                Some(spare) => spare.to_owned(),
+                None => return Ok(()),
+            },
             found => found?.name,
         };
         let pairs = vec![("encryption".to_owned(), name)];

@@ -1,6 +1,6 @@
 //! Restores a directory, or a file or a tree of it. The result is built in a temporary directory beside its place,
-//! which only root can enter, and gets its name when it is complete. The directory of a project cannot be
-//! replaced. There the temporary directory is inside, and the entries of the result move up.
+//! which only root can enter, and gets its name when it is complete. The root and the directory of a project
+//! cannot be replaced. There the temporary directory is inside, and the entries of the result move up.
 
 use super::file_writer::FileWriter;
 use super::namespace::{EntryName, Namespace};
@@ -9,11 +9,11 @@ use super::placement::Placer;
 use super::{key_name, open, outcome};
 use crate::archive::catalogue::Catalogue;
 use crate::archive::files::{self, Files, Located, TOP, Tree};
-use crate::archive::reading::{Checkpoint, Reading};
+use crate::archive::reading::{Checkpoint, Losses, Reading};
 use crate::format::{BackupId, VolumeSettings};
 use crate::tasks::{Attempt, restore};
-use crate::{Error, Result};
-use cairn_admin::Error::{Exists, Invalid};
+use crate::{Error, Result, receipts};
+use cairn_admin::Error::Exists;
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::{Local, directories, projects};
 use cairn_types::InodeId;
@@ -37,19 +37,36 @@ pub(crate) struct Restore {
     /// The replicas, failure domain and tier that take the place of the former ones.
     #[serde(default)]
     pub overrides: VolumeSettings,
+    #[serde(default)]
+    pub nesting: Nesting,
+}
+
+/// How the restores of directories above and below each other share the work.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Nesting {
+    /// The directories within the backup that come from later backups of their own.
+    pub omitted: Vec<String>,
+    /// The backup whose result is to hold this one.
+    pub outer: Option<BackupId>,
 }
 
 impl Restore {
     /// The directories above the result, and its name.
     fn destination(&self) -> cairn_admin::Result<(Vec<&[u8]>, &[u8])> {
         let mut above = names_within(&self.to)?;
-        let name =
-            above.pop().ok_or_else(|| Invalid("\"/\" cannot be replaced; give another path with --to".into()))?;
+        let name = above.pop().unwrap_or_default();
         Ok((above, name))
     }
 
-    /// The destination, if it is the directory of a project.
-    async fn project_directory(&self, local: &Local) -> Result<Option<Attr>> {
+    pub fn fills_root(&self) -> bool {
+        names_within(&self.to).is_ok_and(|names| names.is_empty())
+    }
+
+    /// The destination, if it is the root or the directory of a project.
+    async fn filled_directory(&self, local: &Local) -> Result<Option<Attr>> {
+        if self.fills_root() {
+            return Ok(Some(directories::walk(local, &names_within(&self.to)?, false).await?));
+        }
         let (above, name) = self.destination()?;
         match directories::walk(local, &above, false).await {
             Err(error) if error.is_not_found() => Ok(None),
@@ -59,13 +76,16 @@ impl Restore {
 
     /// Refuses a destination that is taken. `is_directory` says that the result is known to be one.
     pub async fn check(&self, local: &Local, is_directory: bool) -> Result<()> {
+        if self.fills_root() {
+            return self.check_writable(local).await;
+        }
         let (above, name) = self.destination()?;
         let present = match directories::walk(local, &above, false).await {
             Err(error) if error.is_not_found() => None,
             parent => Namespace(local).lookup(EntryName { parent: parent?.inode, name }).await?,
         };
         let advice = match present {
-            Some(present) if self.project_directory(local).await?.is_some() => {
+            Some(present) if self.filled_directory(local).await?.is_some() => {
                 if present.size == 0 {
                     return self.check_writable(local).await;
                 }
@@ -120,10 +140,20 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), task.salvage, total);
     let spare_key = key_name(local, &manifest).await?;
     let staged_in = reading.checkpoint.borrow().temporary.map(|(parent, _)| InodeId(parent));
-    let filled = task.project_directory(local).await?.map(|directory| directory.inode);
+    let filled = task.filled_directory(local).await?.map(|directory| directory.inode);
     let filled = filled.filter(|inode| staged_in.is_none_or(|parent| parent == *inode));
     if filled.is_some() && top.node.kind != InodeKind::Directory {
-        return Err(Error::refused("a file cannot replace the directory of a project; give another path with --to"));
+        return Err(Error::refused("a file cannot replace that directory; give another path with --to"));
+    }
+    let former =
+        String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
+    if staged_in.is_none() {
+        check_outer(local, task).await?;
+        if task.fills_root() {
+            let survey = Reading::survey(&objects, task.salvage);
+            let tree = Tree::read_without(&survey, &catalogue, &top, &former, &task.nesting.omitted).await?;
+            check_free_in_root(local, tree.top_names(&survey).await?).await?;
+        }
     }
     if let Some(parent) = filled.filter(|_| staged_in.is_none()) {
         // It may have been made just before a crash.
@@ -139,9 +169,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     };
     let (parent, staging) = stage(attempt, task, &reading, &top, &parents).await?;
     if reading.result().is_none() || namespace.lookup(EntryName { parent: staging, name: TOP }).await?.is_some() {
-        let former =
-            String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
-        let tree = Tree::read(&reading, &catalogue, &top, &former).await?;
+        let tree = Tree::read_without(&reading, &catalogue, &top, &former, &task.nesting.omitted).await?;
         Box::pin(build(attempt, task, &reading, &tree, staging, filled, spare_key.clone())).await?;
         let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
@@ -166,6 +194,30 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     directories::remove_by_inode(local, parent, attempt.unique_name(STAGING_PREFIX).as_str(), staging).await?;
     Box::pin(parents.finish()).await?;
     outcome(attempt, &reading)
+}
+
+/// Missing parents would be made, and would take the name that a repeated restore of the outer backup needs.
+async fn check_outer(local: &Local, task: &Restore) -> Result<()> {
+    match &task.nesting.outer {
+        Some(outer) if !task.salvage && receipts::results(local, &outer.series).await?.is_empty() => {
+            let advice = "repeat the command, or restore this directory by itself";
+            Err(Error::refused(format!("it belongs into {outer}, which was not restored; {advice}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn check_free_in_root(local: &Local, names: Vec<Vec<u8>>) -> Result<()> {
+    let mut taken = Losses::default();
+    for name in &names {
+        if Namespace(local).lookup(EntryName { parent: InodeId::ROOT, name }).await?.is_some() {
+            taken.add(&format!("\"/{}\"", String::from_utf8_lossy(name)));
+        }
+    }
+    if taken.count == 0 {
+        return Ok(());
+    }
+    Err(Exists(format!("nothing is replaced, so rename these, or give another path with --to: {taken}")).into())
 }
 
 /// The name of a complete result that cannot have its own.
