@@ -511,6 +511,7 @@ const PAGES = [
   ["Users and tokens"],
   ["Users and tokens", "Tokens"],
   ["Users and tokens", "Single sign-on"],
+  ["Users and tokens", "Stopped"],
   ["Settings"],
 ];
 

@@ -26,6 +26,10 @@ test("names and values that start with a dash are not read as options", () => {
   );
 });
 
+test("a comma in a tag is not read as a list", () => {
+  assert.equal(cairn("volume list", [], { tag: "dn=a,b=c" }), String.raw`cairn volume list --tag 'dn=a\,b=c'`);
+});
+
 test("sizes are parsed and written without loss", () => {
   assert.deepEqual(["4096", "10G", "1.5 TiB", " 2mb "].map(parseSize), [
     4096,

@@ -76,6 +76,7 @@ fn an_error_has_the_code_of_the_api() {
         ("volume show uncoded", "not_found"),
         ("snapshot delete coded@none", "not_found"),
         ("token show none", "not_found"),
+        ("agent show none", "not_found"),
         ("file show /coded/none", "not_found"),
         ("volume delete coded", "unconfirmed"),
         ("volume resize coded 4K", "unconfirmed"),

@@ -5,6 +5,9 @@ export function quote(word: string): string {
   return /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 }
 
+/** The command line takes a tag with a bare comma for a list. */
+export const oneTag = (tag: string): string => tag.replaceAll(",", "\\,");
+
 /** `true` is a flag, a list repeats its option, and an empty value leaves the option out. */
 type Options = Record<string, string | number | boolean | string[] | null | undefined>;
 
@@ -14,7 +17,8 @@ export function cairn(command: string, operands: (string | number)[] = [], optio
     const flag = name.length === 1 ? `-${name}` : `--${name}`;
     if (value === true) return [flag];
     if (value == null || value === false || value === "") return [];
-    const values = Array.isArray(value) ? value : [String(value)];
+    const given = Array.isArray(value) ? value : [String(value)];
+    const values = name === "tag" && !command.startsWith("s3 ") ? given.map(oneTag) : given;
     return values.flatMap((text) => (text.startsWith("-") ? [`${flag}=${text}`] : [flag, text]));
   });
   const names = operands.map(String);

@@ -3,6 +3,7 @@
 import { Link, Redirect, Route, Switch } from "wouter";
 import { useSeesCluster } from "../api/session";
 import { SingleSignOn } from "../pages/access/SingleSignOn";
+import { StoppedPermissions } from "../pages/access/Stopped";
 import { Tokens } from "../pages/access/Tokens";
 import { Users } from "../pages/access/Users";
 import { Alerts, Catalogue } from "../pages/alerts/Alerts";
@@ -82,7 +83,7 @@ export const SECTIONS: Section[][] = [
     { href: "/usage", title: "Usage", key: "i", audience: "anyone" },
   ],
   [
-    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso"], audience: "admins" },
+    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso", "/stopped"], audience: "admins" },
     { href: "/security", title: "Security", key: "y" },
     { href: "/maintenance", title: "Maintenance", key: "m" },
     { href: "/settings", title: "Settings", key: "s" },
@@ -151,6 +152,7 @@ export function Routes() {
       <Route path="/users" component={Users} />
       <Route path="/sso" component={SingleSignOn} />
       <Route path="/tokens" component={Tokens} />
+      <Route path="/stopped" component={StoppedPermissions} />
       <Route path="/security" component={Security} />
       <Route path="/maintenance" component={Maintenance} />
       <Route path="/settings" component={Settings} />

@@ -14,11 +14,16 @@ use std::path::Path;
 const FLAG: &str = "if-not-exists";
 const UNCHANGED: &str = "note: it exists already, so nothing was changed";
 
-/// Gives the flag to `command` if it is a `create`, and to each one below it.
+/// Gives the flag to `command` if it is a `create`, and to each one below it. `volume clone` creates too.
 pub fn add_flag(command: Command) -> Command {
-    if command.get_name() != "create" {
-        return command.mut_subcommands(add_flag);
+    match command.get_name() {
+        "create" => with_flag(command),
+        "volume" => command.mut_subcommands(add_flag).mut_subcommand("clone", with_flag),
+        _ => command.mut_subcommands(add_flag),
     }
+}
+
+fn with_flag(command: Command) -> Command {
     let help = "Changes nothing and succeeds if it exists already, whatever its settings are";
     command.arg(Arg::new(FLAG).long(FLAG).action(ArgAction::SetTrue).help(help))
 }
@@ -42,8 +47,11 @@ pub fn unless_found(context: &Context, matches: &ArgMatches, verb: &Verb) -> Res
         noun.push(word);
         arguments = inner;
     }
-    if noun.pop() != Some("create") || !arguments.get_flag(FLAG) {
+    if !matches!(arguments.try_get_one(FLAG), Ok(Some(true))) {
         return verbs::run(context, verb);
+    }
+    if noun.pop() == Some("create") && noun == ["volume"] && !arguments.contains_id("size") {
+        return Err(unnamed());
     }
     let search = Search { context, noun: noun.join(" "), arguments };
     let found = match search.find()? {
@@ -58,6 +66,10 @@ pub fn unless_found(context: &Context, matches: &ArgMatches, verb: &Verb) -> Res
     Ok(found.notes([UNCHANGED.to_owned()]))
 }
 
+fn unnamed() -> anyhow::Error {
+    usage(format!("--{FLAG} needs the name of the volume"))
+}
+
 struct Search<'a> {
     context: &'a Context,
     noun: String,
@@ -69,7 +81,7 @@ impl Search<'_> {
     fn find(&self) -> Result<Option<Report>> {
         let show = |ids: &[&str]| self.show(ids.iter().flat_map(|id| self.words(id)));
         match self.noun.as_str() {
-            "volume" if self.word("size").is_none() => Err(usage(format!("--{FLAG} needs the name of the volume"))),
+            "volume" if self.word("name").is_none() => Err(unnamed()),
             "directory" | "nfs export" => show(&["path"]),
             "directory snapshot" => show(&["path", "name"]),
             "kv" => show(&["key"]),

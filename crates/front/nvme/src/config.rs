@@ -317,7 +317,7 @@ pub async fn delete(handle: &Handle, name: &str, force: bool) -> Result<(), Erro
     let Stored { key, value, revision, .. } = find(handle, name).await?;
     if value.running && !force {
         let text = format!("NVMe subsystem `{}` is running, and hosts may be using it; stop it first", value.name);
-        return Err(MdsError::Refused(text).into());
+        return Err(Error::in_use(text));
     }
     keep_block_sizes(handle, value.namespaces).await?;
     handle.store().commit(Batch::new().expect(&key, revision).delete(key)).await.map(drop)
@@ -363,7 +363,7 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
     for Stored { value: other, .. } in handle.store().list::<SubsystemRecord>(PREFIX).await? {
         if let Some(old) = other.namespaces.iter().find(|it| it.volume == info.volume.0) {
             let text = format!("volume `{}` is namespace {} of `{}` already", info.name, old.id, other.name);
-            return Err(MdsError::Refused(text).into());
+            return Err(Error::in_use(text));
         }
     }
     find(handle, name).await?;
@@ -373,7 +373,7 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
         let name = &record.name;
         if let Some(old) = record.namespaces.iter().find(|it| it.volume == info.volume.0) {
             let text = format!("volume `{}` is namespace {} of `{name}` already", info.name, old.id);
-            return Err(MdsError::Refused(text).into());
+            return Err(Error::in_use(text));
         }
         let full = || MdsError::Refused(format!("a subsystem has at most {NAMESPACE_ID_MAX} namespaces"));
         id = new.id.or(free_namespace_id(record)).ok_or_else(full)?;

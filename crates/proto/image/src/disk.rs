@@ -9,18 +9,42 @@ const MBR_ENTRIES: std::ops::Range<usize> = 446..510;
 /// The type of the entry that stands for a GPT.
 const PROTECTIVE: u8 = 0xee;
 
-/// Checks the `size` of a disk against itself, and against the partition table in its `start`.
+/// Checks the `size` of a disk against itself, and against the partition table or the file system in its `start`.
 ///
 /// # Errors
-/// If it ends within a sector, or before its table says.
+/// If it ends within a sector, or before its start says.
 pub fn check_whole(start: &[u8], size: u64) -> Result<(), ImageError> {
-    if let Some(end) = end_by_table(start).filter(|end| *end > size) {
-        return Err(ImageError::NotWhole(format!("it has {size} bytes, and its partition table needs {end}")));
+    let by_table = end_by_table(start).map(|end| ("partition table", end));
+    let stated = by_table.or_else(|| Some(("file system", end_by_superblock(start)?)));
+    if let Some((part, end)) = stated.filter(|(_, end)| *end > size) {
+        return Err(ImageError::NotWhole(format!("it has {size} bytes, and its {part} needs {end}")));
     }
     if !size.is_multiple_of(SECTOR_SIZE) {
         return Err(ImageError::NotWhole(format!("its {size} bytes end within a sector")));
     }
     Ok(())
+}
+
+/// Little-endian.
+fn number(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+}
+
+/// The size of an XFS or ext4 file system that fills a disk without partitions.
+fn end_by_superblock(start: &[u8]) -> Option<u64> {
+    if let Some(xfs) = start.strip_prefix(b"XFSB") {
+        let (block_size, rest) = xfs.split_first_chunk()?;
+        return u64::from_be_bytes(*rest.first_chunk()?).checked_mul(u32::from_be_bytes(*block_size).into());
+    }
+    let ext4 = start.get(1024..2048)?;
+    let block_shift = 10 + number(&ext4[24..28]);
+    // Two bytes of magic would also match random data.
+    if ext4[56..58] != [0x53, 0xef] || block_shift > 16 {
+        return None;
+    }
+    let has_high_count = ext4[96] & 0x80 != 0;
+    let high = if has_high_count { number(&ext4[336..340]) } else { 0 };
+    (high << 32 | number(&ext4[4..8])).checked_mul(1 << block_shift)
 }
 
 fn end_by_table(start: &[u8]) -> Option<u64> {
@@ -29,7 +53,6 @@ fn end_by_table(start: &[u8]) -> Option<u64> {
     if start.get(510..512)? != [0x55, 0xaa] || entries.clone().any(|entry| entry[0] & 0x7f != 0) {
         return None;
     }
-    let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
     // Many tools give a protective entry the largest count, whatever the size.
     let used = entries.filter(|entry| entry[4] != 0 && (entry[4] != PROTECTIVE || entry[12..] != [0xff; 4]));
     let ends = used.map(|entry| (number(&entry[8..12]) + number(&entry[12..])) * SECTOR_SIZE);
@@ -69,5 +92,18 @@ mod tests {
         let mut boot_sector = mbr(0x83, 2048, 30_720);
         boot_sector[446] = b'D';
         assert_eq!((check_whole(&boot_sector, 512), check_whole(&[], 512)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn a_disk_without_partitions_reaches_the_end_of_its_file_system() {
+        let xfs = [&b"XFSB"[..], &4096u32.to_be_bytes(), &4096u64.to_be_bytes()].concat();
+        let mut ext4 = vec![0; TABLE_SIZE];
+        ext4[1028..1032].copy_from_slice(&4096u32.to_le_bytes());
+        ext4[1048] = 2;
+        ext4[1080..1082].copy_from_slice(&[0x53, 0xef]);
+        for start in [xfs, ext4] {
+            let sizes = [(16 << 20) - 4096, 16 << 20, 32 << 20];
+            assert_eq!(sizes.map(|size| check_whole(&start, size).is_ok()), [false, true, true]);
+        }
     }
 }

@@ -97,6 +97,7 @@ impl Agent {
                 never = cairn_ha::host::end_holds(&local) => match never {},
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
+                never = cairn_admin::recovered::forget_overtaken(handle.clone()) => match never {},
                 () = cairn_admin::billing::VOLUMES.run(&local) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
                 never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},

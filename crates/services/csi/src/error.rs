@@ -89,7 +89,7 @@ impl From<cairn_export::Error> for Error {
         let message = error.to_string();
         let code = match error {
             Mds(error) | Open(OpenError::Mds(error)) => return error.into(),
-            Open(OpenError::Held { .. } | OpenError::InUse(_)) => Code::FailedPrecondition,
+            Open(OpenError::Held { .. } | OpenError::InUse(_)) | InUse(_) => Code::FailedPrecondition,
             Stale | Open(OpenError::Fenced(_)) => Code::Aborted,
             _ => Code::Unavailable,
         };

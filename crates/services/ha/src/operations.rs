@@ -104,7 +104,7 @@ pub async fn leave(store: &Store, node: &str) -> Result<()> {
         if !owned.is_empty() {
             if snapshot.held(node).is_some() {
                 let names = owned.join(", ");
-                return Err(Error::Refused(format!("{node} still has {names}; run `cairn node drain {node}` first")));
+                return Err(Error::Used(format!("{node} still has {names}; run `cairn node drain {node}` first")));
             }
             change.expected.insert(node.to_owned(), snapshot.revision(node));
         }
@@ -198,7 +198,7 @@ pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource
         Some(old) if new.node.is_some() && new.node != old.owner => {
             return Err(Error::Refused(format!("the group {name} is on another node; move it first")));
         }
-        Some(_) if new.stopped => return Err(Error::Invalid(format!("the group {name} exists; stop it instead"))),
+        Some(_) if new.stopped => return Err(Error::Exists(format!("the group {name} exists; stop it instead"))),
         Some(old) => old.clone(),
         None if state.groups.len() >= GROUPS_MAX => {
             return Err(Error::Refused(format!("a cluster has at most {GROUPS_MAX} groups")));

@@ -7,6 +7,7 @@ use cairn_admin::{Local, Result, config};
 use cairn_bridge::{Site, replication};
 use cairn_macros::boxed;
 use cairn_objects::catalog::Catalog;
+use cairn_policy::PolicyCopy;
 use cairn_service::Store;
 use cairn_wire::mds::parameters::RECOVERY_HOLD;
 use std::collections::BTreeSet;
@@ -36,6 +37,9 @@ async fn deletions(local: &Local, pairs: &[(String, String)]) -> Result<Vec<Stri
     for policy in cairn_policy::list(site.store()).await?.into_iter().map(|it| it.policy) {
         let count = cairn_policy::count_expired(local, &policy).await;
         all.extend(counted(count, &format!("snapshots of policy {}", policy.name)));
+        if let Some(PolicyCopy { peer: Some(peer), keep, .. }) = &policy.copy {
+            all.push(format!("the copies of policy {} in cluster {peer} beyond {keep}", policy.name));
+        }
     }
     all.extend(backups(local, site.store()).await?);
     all.extend(recovery_points(&site).await?);

@@ -12,6 +12,7 @@ use cairn_admin::directory_snapshots::Root;
 use cairn_admin::network::paths::HostInterface;
 use cairn_admin::network::{NetworkReport, ProbeResult};
 use cairn_admin::quotas::Quota;
+use cairn_admin::recovered::{self, Stopped};
 use cairn_alerts::{ActiveAlert, Severity};
 use cairn_backup::configuration;
 use cairn_backup::coverage::{self, Coverage, CoverageKind, CoverageState};
@@ -53,6 +54,7 @@ pub fn metric_catalogue() -> Families {
     network(&mut out, None);
     clocks(&mut out, None);
     attachments(&mut out, &[]);
+    stopped(&mut out, None);
     out
 }
 
@@ -84,6 +86,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, BillingMetrics::read(&catalog)),
         within(deadline, app.run(async |local| cairn_admin::risks::status(&local.client).await)),
         within(deadline, app.run(async |local| ProjectMetrics::read(local).await)),
+        within(deadline, recovered::stopped(&app.store)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -106,6 +109,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     network(&mut out, found.12);
     clocks(&mut out, found.13);
     attachments(&mut out, &found.16.unwrap_or_default());
+    stopped(&mut out, found.20.as_deref());
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
@@ -249,6 +253,14 @@ fn lost(out: &mut Families, all: Option<Vec<Damaged>>) {
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let family = out.gauge("lost_bytes", &[], "Bytes in their ranges that cannot be read.");
     all.iter().for_each(|all| family.set(Vec::new(), all.iter().map(Damaged::bytes).sum::<u64>() as f64));
+}
+
+fn stopped(out: &mut Families, all: Option<&[Stopped]>) {
+    let help = "Permissions that a recovery of the metadata has stopped, and that are not resumed or discarded yet.";
+    let family = out.gauge("stopped_permissions", &["kind"], help);
+    for (kind, count) in all.into_iter().flat_map(recovered::count_by_kind) {
+        family.set(vec![kind.to_owned()], count as f64);
+    }
 }
 
 fn duties(out: &mut Families, all: &[cairn_admin::duties::Duty]) {

@@ -8,17 +8,22 @@ use crate::{Error, Result, trash};
 use cairn_macros::boxed;
 use cairn_records::{exports, iscsi, nvme, peers, s3};
 use cairn_service::secrets::STOPPED;
-use cairn_service::{Batch, Record, Store, Stored};
+use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store, Stored};
 use cairn_wire::envelope;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+use utoipa::ToSchema;
 
 /// Keys of the services' table with their values.
 pub type Table = BTreeMap<String, Vec<u8>>;
 
 /// These are short-lived, and are simply made again.
 const DROPPED: [&str; 2] = ["sessions/", "bridge/invitation/"];
+const ACCEPTED: &str = "machines/accepted/";
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
@@ -61,7 +66,7 @@ static KINDS: [Kind; 11] = [
     // The peer itself stays, because it knows the roles of replicated volumes.
     kind("member", peers::PEERS, Stop::Clear("is_member")),
     kind("export", exports::PREFIX, Stop::SetAside),
-    kind("ha-accept", "machines/accepted/", Stop::SetAside),
+    kind("ha-accept", ACCEPTED, Stop::SetAside),
 ];
 
 /// The prefixes of the keys that [`stop_access`] and [`keep_trash`] need.
@@ -106,10 +111,13 @@ fn clear(value: &mut Vec<u8>, field: &str) -> bool {
 }
 
 /// A permission that a recovery has stopped.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = StoppedPermission)]
 pub struct Stopped {
     /// `KIND:NAME`.
     pub id: String,
+    /// Whether it can be discarded. Otherwise its key or its bucket must be changed.
+    pub is_discardable: bool,
     /// What it allows, where its name does not say so.
     pub details: String,
     #[serde(skip)]
@@ -124,27 +132,77 @@ pub struct Stopped {
 /// All that is still stopped. What an operator has started, deleted or created again since is left out.
 #[boxed]
 pub async fn stopped(store: &Store) -> Result<Vec<Stopped>> {
+    Ok(read(store).await?.0)
+}
+
+/// Deletes the records of what is left out. Otherwise a user who is created again and then deleted would be listed
+/// once more, and could be resumed with the password of the backup.
+#[boxed]
+pub async fn forget_overtaken(handle: Handle) -> Infallible {
+    let duty = Duty::new("stopped-permissions", "could not forget stopped permissions", Backoff::fixed(RETRY_PAUSE));
+    duty.run(|| follow(&handle, &duty)).await
+}
+
+async fn follow(handle: &Handle, duty: &Duty) -> Result<Infallible> {
+    let store = handle.store();
+    let prefixes = Vec::from_iter(KINDS.iter().map(|kind| kind.prefix));
+    let mut changes = None;
+    loop {
+        let (stopped, overtaken) = duty.step(read(&store)).await?;
+        for key in overtaken {
+            store.commit(Batch::new().delete(key)).await?;
+        }
+        match &mut changes {
+            // Only a recovery stops permissions, and the agent starts again after that.
+            _ if stopped.is_empty() => break,
+            None => changes = Some(handle.subscribe_keys(&prefixes).await?),
+            Some(changes) => loop {
+                let changed = changes.next().await?;
+                if prefixes.iter().any(|prefix| changed.touches(prefix)) {
+                    break;
+                }
+            },
+        }
+    }
+    drop(changes);
+    std::future::pending().await
+}
+
+/// What is stopped, and the keys of the records that are left out.
+async fn read(store: &Store) -> Result<(Vec<Stopped>, Vec<String>)> {
+    let mut overtaken = Vec::new();
+    let mut asides = store.list::<AnyRecord>(STOPPED).await?;
     let peers = store.list::<peers::Peer>(peers::PEERS).await?;
     let mut all = Vec::new();
     for kind in &KINDS {
+        let asides = Vec::from_iter(asides.extract_if(.., |it| it.key[STOPPED.len()..].starts_with(kind.prefix)));
+        if asides.is_empty() {
+            continue;
+        }
         let present = store.list::<AnyRecord>(kind.prefix).await?;
         let mut present = BTreeMap::from_iter(present.into_iter().map(|it| (it.key.clone(), it)));
-        for aside in store.list::<AnyRecord>(&format!("{STOPPED}{}", kind.prefix)).await? {
+        for aside in asides {
             let key = &aside.key[STOPPED.len()..];
             let present = present.remove(key);
+            let is_of_peer = [exports::PREFIX, ACCEPTED].contains(&kind.prefix);
+            let lacks_peer = is_of_peer && !peers.iter().any(|peer| key.contains(&peer.value.fingerprint));
             let record = match (kind.stop, &present) {
-                (Stop::SetAside, None) => &aside.value.0,
+                (Stop::SetAside, None) if !lacks_peer => &aside.value.0,
                 (Stop::Clear(field), Some(it)) if it.value.0[field] == false => &it.value.0,
                 (Stop::Mark, Some(it)) => &it.value.0,
-                _ => continue,
+                _ => {
+                    overtaken.push(aside.key);
+                    continue;
+                }
             };
             let name = key[kind.prefix.len()..].to_owned();
             let name = peers.iter().fold(name, |name, peer| name.replace(&peer.value.fingerprint, &peer.value.name));
             let details = details(record, &name);
-            all.push(Stopped { id: format!("{}:{name}", kind.name), details, kind, aside, present });
+            let is_discardable = !matches!(kind.stop, Stop::Mark);
+            all.push(Stopped { id: format!("{}:{name}", kind.name), is_discardable, details, kind, aside, present });
         }
     }
-    Ok(all)
+    Ok((all, overtaken))
 }
 
 fn details(record: &Value, name: &str) -> String {
@@ -153,16 +211,64 @@ fn details(record: &Value, name: &str) -> String {
     Vec::from_iter(shown.map(|field| format!("{field}={}", record[field]).replace('"', ""))).join(" ")
 }
 
-/// Those that `names` select, each an id or a kind.
-pub fn select(mut all: Vec<Stopped>, names: &[String]) -> Result<Vec<Stopped>> {
-    let selects = |name: &String, it: &Stopped| *name == it.id || name == it.kind.name;
-    if let Some(name) = names.iter().find(|name| !all.iter().any(|it| selects(name, it))) {
-        return Err(Error::NotFound(format!(
-            "nothing that is stopped is named `{name}`; see `cairn metadata stopped`"
+/// Each kind with the number of these that are of it.
+pub fn count_by_kind(all: &[Stopped]) -> impl Iterator<Item = (&'static str, usize)> {
+    KINDS.iter().map(|kind| (kind.name, all.iter().filter(|it| it.kind.name == kind.name).count()))
+}
+
+/// Some of what is stopped.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = StoppedSelection)]
+pub struct Selection {
+    /// Ids such as `user:ann`, or kinds such as `iscsi`.
+    #[serde(default)]
+    pub ids: Vec<String>,
+    /// All that is stopped, in place of `ids`.
+    #[serde(default)]
+    pub all: bool,
+}
+
+impl Selection {
+    async fn find(&self, store: &Store) -> Result<Vec<Stopped>> {
+        if self.all != self.ids.is_empty() {
+            return Err(Error::Invalid("give either `ids` or `all`".to_owned()));
+        }
+        let mut all = stopped(store).await?;
+        let selects = |name: &String, it: &Stopped| *name == it.id || name == it.kind.name;
+        if let Some(name) = self.ids.iter().find(|name| !all.iter().any(|it| selects(name, it))) {
+            return Err(Error::NotFound(format!(
+                "nothing that is stopped is named `{name}`; see `cairn metadata stopped`"
+            )));
+        }
+        all.retain(|it| self.all || self.ids.iter().any(|name| selects(name, it)));
+        Ok(all)
+    }
+}
+
+/// Puts permissions in force again, and returns them.
+#[boxed]
+pub async fn resume(store: &Store, selection: &Selection) -> Result<Vec<Stopped>> {
+    let selected = selection.find(store).await?;
+    for it in &selected {
+        store.commit(it.resumption()).await?;
+    }
+    Ok(selected)
+}
+
+/// Leaves permissions out of force for good, and returns them. It discards none unless it can discard all.
+#[boxed]
+pub async fn discard(store: &Store, selection: &Selection) -> Result<Vec<Stopped>> {
+    let selected = selection.find(store).await?;
+    if let Some(Stopped { id, .. }) = selected.iter().find(|it| !it.is_discardable) {
+        return Err(Error::Refused(format!(
+            "{id} is set elsewhere; delete the key, or block the public access to the bucket and resume it"
         )));
     }
-    all.retain(|it| names.iter().any(|name| selects(name, it)));
-    Ok(all)
+    for it in &selected {
+        store.commit(it.begin()).await?;
+    }
+    Ok(selected)
 }
 
 impl Stopped {
@@ -175,9 +281,7 @@ impl Stopped {
         Batch::new().expect(self.key(), revision).expect(&self.aside.key, self.aside.revision).delete(&self.aside.key)
     }
 
-    /// Puts the permission in force again.
-    #[boxed]
-    pub async fn resume(&self, store: &Store) -> Result<()> {
+    fn resumption(&self) -> Batch {
         let mut batch = match (self.kind.stop, &self.present) {
             (Stop::SetAside, _) => self.begin().put(self.key(), &self.aside.value),
             (Stop::Clear(field), Some(present)) => {
@@ -190,19 +294,7 @@ impl Stopped {
         if let Some(key) = self.kind.revision_key {
             batch = batch.put(key, &AnyRecord(json!({})));
         }
-        Ok(store.commit(batch).await.map(drop)?)
-    }
-
-    /// Leaves it out of force for good.
-    #[boxed]
-    pub async fn discard(&self, store: &Store) -> Result<()> {
-        if matches!(self.kind.stop, Stop::Mark) {
-            return Err(Error::Refused(format!(
-                "{} is set elsewhere; delete the key, or block the public access to the bucket and resume it",
-                self.id
-            )));
-        }
-        Ok(store.commit(self.begin()).await.map(drop)?)
+        batch
     }
 }
 

@@ -523,10 +523,7 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
             Some((holder, _)) => format!("by {}", clients::describe(&local.client, holder).await),
             None => "by a client that reads it, which `cairn stat` lists".to_owned(),
         };
-        return Err(Error::Refused(format!(
-            "volume {} is in use {by}; stop that first. Nothing was deleted",
-            info.name
-        )));
+        return Err(Error::Used(format!("volume {} is in use {by}; stop that first. Nothing was deleted", info.name)));
     }
     let steps = async {
         // Oldest first: an agent that begins to merge meanwhile then copies each layer once.

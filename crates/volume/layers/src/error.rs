@@ -13,6 +13,9 @@ pub enum Error {
     /// A lease was not granted.
     #[error("{0}")]
     Open(#[from] OpenError),
+    /// A guard refused, because something uses the subject.
+    #[error("{0}")]
+    InUse(String),
     /// Reading or writing failed.
     #[error("{0}")]
     Block(#[from] BlockError),

@@ -98,6 +98,7 @@ impl From<&cairn_export::Error> for Code {
             Mds(error) => error.into(),
             Open(error) => error.into(),
             Stale => Self::Conflict,
+            InUse(_) => Self::InUse,
             Stream(_) => Self::Invalid,
             Block(cairn_env::block::BlockError::NoSpace) => Self::NoSpace,
             Block(_) | Io(_) | Failed(_) => Self::Unavailable,

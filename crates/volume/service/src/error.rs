@@ -29,6 +29,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// A refusal because something uses the subject.
+    pub fn in_use(text: String) -> Self {
+        cairn_export::Error::InUse(text).into()
+    }
+
     /// True when the metadata servers did not answer. A change may or may not have taken effect.
     pub fn is_unavailable(&self) -> bool {
         self.mds().is_some_and(is_outage)

@@ -65,4 +65,15 @@ fn a_set_up_that_is_run_again_changes_nothing() {
     assert_eq!(leaves.iter().filter_map(|(path, _)| path.strip_suffix(" create")).collect::<BTreeSet<_>>(), nouns);
     assert_eq!(scene.json("volume create v 2M --if-not-exists")["size"], 1 << 20);
     assert_eq!(scene.error("snapshot create --group v w s --if-not-exists").0, "exists");
+    let clone = || scene.json("volume clone v@s copy --if-not-exists")["id"].as_u64().unwrap();
+    assert_eq!(clone(), clone());
+    scene.done("iscsi set --target i --user chap");
+    for line in [
+        "iscsi account delete --user chap",
+        "iscsi lun create --target i --volume w",
+        "nvme namespace create n x",
+        "s3 user delete u",
+    ] {
+        assert_eq!(scene.error(line).0, "in_use", "{line}");
+    }
 }

@@ -1,6 +1,8 @@
 //! A recovery of the metadata puts no old permission and no old deletion in force.
 
 use super::*;
+use cairn_tests::api::Api;
+use serde_json::json;
 
 #[track_caller]
 fn done(cluster: &Cluster, line: &str) -> String {
@@ -25,6 +27,8 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
         "iscsi start -t lun",
         "nvme create ns --start",
         "nfs export create /",
+        "directory create /gone",
+        "nfs export create /gone",
         "volume create orders 1M",
         "volume delete orders --keep-for 1h",
         &format!("metadata backup {backup}"),
@@ -42,6 +46,8 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     cluster.stat();
     let ann = ann.start(&mut cluster, "s3", &[]);
+    cluster.run_by_hand("agent", &["agent"]);
+    let api = Api::start(&mut cluster, "mgmt2");
 
     let list = |line: &str| cluster.json(&Vec::from_iter(line.split(' '))).expect(line);
     let trashed = list("volume trash")[0].clone();
@@ -55,11 +61,29 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     let stopped = list("metadata stopped");
     let is_old = |it: &&Value| it["details"].as_str().is_some_and(|it| it.contains("name=old"));
     let old = stopped.as_array().and_then(|all| all.iter().find(is_old)).expect("the old token");
+    let token = list("token create rescue --role admin");
+    let api = api.with_token(token["token"].as_str().expect("a token"));
+    assert_eq!(api.list("/stopped-permissions").len(), stopped.as_array().expect("a list").len());
+    let metrics = crate::metrics::page_with(&api, "cairn_stopped_permissions");
+    assert!(metrics.contains("cairn_stopped_permissions{kind=\"iscsi\"} 1"), "{metrics}");
+    api.with_role("operator").post("/stopped-permissions/resume", json!({"all": true})).expect(403);
+    api.post("/stopped-permissions/resume", json!({})).expect(400);
+    api.post("/stopped-permissions/discard", json!({"ids": ["token", "s3-key"]})).expect(409);
     done(&cluster, &format!("metadata discard {}", old["id"].as_str().expect("an id")));
-    done(&cluster, "metadata resume s3-key");
+    api.post("/stopped-permissions/discard", json!({"ids": [old["id"]]})).expect(404);
+    api.post("/stopped-permissions/resume", json!({"ids": ["s3-key"]})).expect(204);
     assert_eq!(ann.get("/web/index").ok().text(), "text");
     ann.anonymous().get("/web").fails(403, "AccessDenied");
+    let handle = cairn_service::Handle::spawn(cluster.client_config()).expect("connect");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    done(&cluster, "nfs export create /gone");
+    poll("the agent has forgotten the stopped export", HANGS, || {
+        let left = runtime.block_on(handle.store().list::<cairn_admin::locks::Mark>("stopped/nfs/"));
+        (left.expect("list the records").len() == 1).then_some(())
+    });
+    done(&cluster, "nfs export delete /gone");
     done(&cluster, "metadata resume --all");
+    assert!(!done(&cluster, "nfs export list").contains("/gone"));
     ann.anonymous().get("/web").ok();
     let tokens = done(&cluster, "token list");
     assert!(tokens.contains("kept") && !tokens.contains("old"), "{tokens}");

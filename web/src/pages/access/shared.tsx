@@ -8,7 +8,12 @@ import { Tabs } from "../../ui/layout";
 export const TITLE = "Users and tokens";
 
 export function AccessTabs() {
-  return <Tabs label={TITLE} tabs={{ "/users": "Users", "/tokens": "Tokens", "/sso": "Single sign-on" }} />;
+  return (
+    <Tabs
+      label={TITLE}
+      tabs={{ "/users": "Users", "/tokens": "Tokens", "/sso": "Single sign-on", "/stopped": "Stopped" }}
+    />
+  );
 }
 
 export function useUsers() {

@@ -4,7 +4,7 @@ import type { ComponentType } from "react";
 import { ApiError, api, call } from "../../api/client";
 import { useParameters } from "../../api/queries";
 import { type Seen, route, seenAt } from "../../api/seen";
-import { cairn } from "../../lib/command";
+import { cairn, oneTag } from "../../lib/command";
 import { duration, parseList, plural } from "../../lib/format";
 import { BulkDialog, Names, Reread } from "../../ui/BulkDialog";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -76,7 +76,7 @@ function TagAll(props: Props<Volume>) {
   const [added, removed] = [useField(""), useField("")];
   const [set, keys] = [Object.entries(parseTags(added.value)), parseList(removed.value)];
   const tags = [...set, ...keys.map((key): [string, null] => [key, null])];
-  const pairs = tags.map(([key, value]) => `tag.${key}=${value ?? ""}`);
+  const pairs = tags.map(([key, value]) => oneTag(`tag.${key}=${value ?? ""}`));
   const [empty, both] = [set.find(([, value]) => value === ""), set.find(([key]) => keys.includes(key))];
   return (
     <BulkDialog

@@ -3,7 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import { useKeys, useParameters, useTemplates, volumeUrl } from "../../api/queries";
 import { type Seen, seenAt } from "../../api/seen";
-import { cairn } from "../../lib/command";
+import { cairn, oneTag } from "../../lib/command";
 import { bytes, duration, exactSize, plural, withWarnings } from "../../lib/format";
 import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
@@ -148,7 +148,7 @@ export function EditVolume({ volume }: { volume: Volume }) {
     ...[...before.keys()].filter((key) => !after.has(key)).map((key): [string, null] => [key, null]),
     ...[...after].filter(([key, value]) => before.get(key) !== value),
   ];
-  const allPairs = [...pairs, ...tags.map(([key, value]) => `tag.${key}=${value ?? ""}`)];
+  const allPairs = [...pairs, ...tags.map(([key, value]) => oneTag(`tag.${key}=${value ?? ""}`))];
   const isRenamed = name.value !== volume.name;
   const commands = [
     allPairs.length > 0 && cairn("volume set", [volume.name, ...allPairs]),

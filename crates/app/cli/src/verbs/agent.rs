@@ -36,7 +36,10 @@ pub fn run(context: &Context, args: &AgentArgs) -> Result<Report> {
     let mut all = context.with_local(async |local| Ok(duties::list(&local.cluster).await?))?;
     if let AgentVerb::Show { duty } = verb {
         all.retain(|it| it.name == *duty);
-        anyhow::ensure!(!all.is_empty(), "no running process has the duty {duty:?}; see `cairn agent list`");
+        if all.is_empty() {
+            let text = format!("no running process has the duty {duty:?}; see `cairn agent list`");
+            return Err(crate::exit::coded(cairn_admin::Code::NotFound, text));
+        }
     }
     Ok(Report::table(all, ["HOST", "SERVICE", "DUTY", "STATE", "FAILURES", "LAST ERROR"], row))
 }

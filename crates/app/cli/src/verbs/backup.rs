@@ -12,8 +12,6 @@ use clap::{Args, Subcommand};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-const NO_USERS: &str = "a recovery stops all users of the API, so only a host can decide which of them return";
-
 /// Commands for the metadata as a whole.
 #[derive(Subcommand, Debug)]
 pub enum MetadataCommand {
@@ -27,10 +25,10 @@ pub enum MetadataCommand {
     #[command(add = Facts::READS)]
     Stopped,
     /// Puts stopped permissions in force again.
-    #[command(add = Facts::changes_without_route(NO_USERS, Destroys::Nothing))]
+    #[command(add = Facts::changes("POST /stopped-permissions/resume", Destroys::Nothing))]
     Resume(Selection),
     /// Gives stopped permissions up.
-    #[command(add = Facts::changes_without_route(NO_USERS, Destroys::Nothing))]
+    #[command(add = Facts::changes("POST /stopped-permissions/discard", Destroys::Nothing))]
     Discard(Selection),
 }
 

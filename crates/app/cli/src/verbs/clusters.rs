@@ -73,6 +73,9 @@ pub enum PeerCommand {
     Delete {
         /// Name of the peer.
         name: String,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
     },
 }
 
@@ -201,7 +204,10 @@ pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
             let change = PeerChange { bandwidth_limit: *bandwidth_limit };
             Ok(Report::row(with_site(context, async |site| peers::set(site, name, change).await)?, header, row))
         }
-        PeerCommand::Delete { name } => with_site(context, async |site| peers::remove(site, name).await).map(noted),
+        PeerCommand::Delete { name, yes } => {
+            cairn_command::confirm::on_terminal(*yes, &format!("this ends all exports and replications to {name}"))?;
+            with_site(context, async |site| peers::remove(site, name).await).map(noted)
+        }
     }
 }
 

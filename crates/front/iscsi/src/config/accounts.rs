@@ -1,7 +1,7 @@
 //! Operations on CHAP accounts.
 
 use super::records::{Account, Mutual, Secret};
-use super::{Configuration, change, exists, invalid, not_found, refused};
+use super::{Configuration, change, exists, invalid, not_found};
 use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
 use cairn_macros::boxed;
 use cairn_service::{Error, Handle};
@@ -111,7 +111,7 @@ pub async fn delete_account(handle: &Handle, user: &str, force: bool) -> Result<
     change(handle, |config| {
         let targets = config.account_info(user)?.targets.join(", ");
         if !targets.is_empty() && !force {
-            return Err(refused(format!(
+            return Err(Error::in_use(format!(
                 "account {user} is used by {targets}; remove it there, or force the deletion"
             )));
         }

@@ -179,7 +179,10 @@ impl Configuration {
         let lun = self.free_lun(name, new.lun)?;
         for target in self.targets.values() {
             if let Some(other) = target.luns.iter().find(|it| it.volume == volume.volume.0) {
-                return Err(refused(format!("volume {} is LUN {} of {} already", volume.name, other.lun, target.name)));
+                return Err(Error::in_use(format!(
+                    "volume {} is LUN {} of {} already",
+                    volume.name, other.lun, target.name
+                )));
             }
         }
         self.target(name)?.last_lun = Some(lun);
@@ -270,7 +273,7 @@ pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(),
         let list = sessions.map(|it| format!("{} from {}", it.initiator, it.address)).collect::<Vec<_>>().join(", ");
         if !list.is_empty() {
             let name = target.name;
-            return Err(refused(format!("target {name} is in use by {list}; log them out, or force the stop")));
+            return Err(Error::in_use(format!("target {name} is in use by {list}; log them out, or force the stop")));
         }
     }
     change_in(handle, Scope::Target(name), |config| config.target(name).map(|target| target.started = false)).await
@@ -283,7 +286,7 @@ pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(
     change_in(handle, Scope::Target(name), |config| {
         let Target { name, started, .. } = config.target(name)?.clone();
         if started && !force {
-            return Err(refused(format!("target {name} is started; stop it first, or force the deletion")));
+            return Err(Error::in_use(format!("target {name} is started; stop it first, or force the deletion")));
         }
         config.targets.remove(&name);
         Ok(())

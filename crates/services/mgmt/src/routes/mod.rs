@@ -49,6 +49,7 @@ mod session;
 mod snapshots;
 mod space;
 mod sso;
+mod stopped;
 mod stream;
 mod syslog;
 mod templates;
@@ -122,6 +123,7 @@ fn api() -> OpenApiRouter<App> {
         config::routes,
         users::routes,
         sso::routes,
+        stopped::routes,
         metrics::routes,
         alerts::routes,
         iscsi::routes,

@@ -221,7 +221,7 @@ pub async fn release(local: &Local, host: &str, name: &str) -> Result<bool> {
     claims.retain(|stored| stored.value.is_lost || !has_server(&stored.value, &sessions));
     let is_watched = claims.iter().any(|stored| has_server(&stored.value, &sessions));
     if claims.is_empty() {
-        return Err(Error::Refused(format!(
+        return Err(Error::Used(format!(
             "a server on {host} still serves volume {name} to a guest; stop that server first"
         )));
     }

@@ -131,7 +131,7 @@ async fn check_is_meant(local: &Local, store: &Store, host: &str, subject: &Subj
     if is_known && !others.iter().any(|other| may_be_same_host(host, other)) {
         return Ok(());
     }
-    Err(Error::Refused(format!(
+    Err(Error::Used(format!(
         "volume {} is in use on {}, which can still write; no host named {host} has it",
         subject.name,
         Vec::from_iter(others).join(", ")

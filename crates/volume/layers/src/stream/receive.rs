@@ -94,7 +94,7 @@ impl Cluster {
         let (volume, base) = match (self.volume(name).await, &begin.base) {
             (Err(error), None) if error.is_not_found() => return Ok(check_name(name).map(|()| None)?),
             (Ok(_), None) => {
-                return Err(refused(format!("volume `{name}` exists, and a full stream creates its volume")));
+                return Err(MdsError::Exists(format!("a full stream creates its volume, and volume `{name}`")).into());
             }
             (Err(error), Some(base)) if error.is_not_found() => {
                 return Err(refused(format!(
@@ -124,7 +124,7 @@ impl Cluster {
         let chain = self.chain(of).await?;
         let head = &chain.layers[0];
         if head.held {
-            return Err(refused(format!("volume `{name}` is in use")));
+            return Err(Error::InUse(format!("volume `{name}` is in use")));
         }
         if options.force {
             return Ok(Some(Destination { base, head: None }));

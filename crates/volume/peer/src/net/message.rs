@@ -297,6 +297,7 @@ pub enum Failure {
     Refused(String),
     Forbidden(String),
     Unavailable(String),
+    InUse(String),
     WouldSplit(Split),
 }
 
@@ -308,6 +309,7 @@ impl Failure {
             Error::Invalid(_) => Self::Invalid(text),
             Error::Exists(_) => Self::Exists(text),
             Error::Forbidden(_) => Self::Forbidden(text),
+            Error::Used(_) => Self::InUse(text),
             Error::WouldSplit(split) => Self::WouldSplit(split.clone()),
             // The description of a client may name other volumes.
             Error::InUse { .. } => Self::Refused("the volume is in use".to_owned()),
@@ -332,6 +334,7 @@ impl Failure {
                 split_in(&text).map_or(Error::Refused(text), Error::WouldSplit)
             }
             Self::WouldSplit(split) => Error::WouldSplit(Split { origin: from(split.origin), ..split }),
+            Self::InUse(text) => Error::Used(from(text)),
             Self::Forbidden(text) => Error::Forbidden(from(text)),
             Self::Unavailable(text) => unavailable(from(text)),
         }

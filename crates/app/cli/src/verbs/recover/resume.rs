@@ -31,25 +31,18 @@ pub fn list(context: &Context) -> Result<Report> {
     with_store(context, async |store| recovered::stopped(&store).await).map(|all| table(all, "STOPPED"))
 }
 
-fn change(
-    context: &Context,
-    selection: &Selection,
-    change: impl AsyncFn(&Stopped, &Store) -> cairn_admin::Result<()>,
-) -> Result<Vec<Stopped>> {
-    with_store(context, async |store| {
-        let all = recovered::stopped(&store).await?;
-        let selected = if selection.all { all } else { recovered::select(all, &selection.names)? };
-        for it in &selected {
-            change(it, &store).await?;
-        }
-        Ok(selected)
-    })
+impl From<&Selection> for recovered::Selection {
+    fn from(selection: &Selection) -> Self {
+        Self { ids: selection.names.clone(), all: selection.all }
+    }
 }
 
 pub fn resume(context: &Context, selection: &Selection) -> Result<Report> {
-    change(context, selection, async |it, store| it.resume(store).await).map(|all| table(all, "RESUMED"))
+    let resumed = with_store(context, async |store| recovered::resume(&store, &selection.into()).await)?;
+    Ok(table(resumed, "RESUMED"))
 }
 
 pub fn discard(context: &Context, selection: &Selection) -> Result<Report> {
-    change(context, selection, async |it, store| it.discard(store).await).map(|all| table(all, "DISCARDED"))
+    let discarded = with_store(context, async |store| recovered::discard(&store, &selection.into()).await)?;
+    Ok(table(discarded, "DISCARDED"))
 }
