@@ -183,7 +183,7 @@ fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     assert!(!a.column("volume list", "name").contains(&"own".to_owned()));
 
     // A volume that passes to another rule keeps its retention.
-    a.done(&format!("replication create --tag vm=web --to {B} --every 1h --keep 1"));
+    a.done(&format!("replication create --tag vm=web --to {B} --every 1h --keep 1 --yes"));
     a.done("volume set root tag.dr=no");
     let synced = a.json("replication sync root");
     assert!(synced[0]["tag"] == "vm=web" && synced[0]["schedule"]["keep"] == 7, "{synced}");

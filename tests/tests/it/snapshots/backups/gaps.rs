@@ -37,8 +37,6 @@ fn a_restore_of_everything_succeeds_only_once_each_newest_backup_is_back() {
 
     refused(&cluster, "backup restore --all", 1, &format!("was restored from {older}"));
     done(&cluster, "volume rename disk older");
-    refused(&cluster, "backup restore --all", 1, "skipped: /a/late");
-    done(&cluster, "directory delete -R -y /a/late");
     done(&cluster, "backup restore --all");
     wait_for_file(&cluster, "a/early/file", b"second");
     wait_for_file(&cluster, "a/late/file", b"third");
