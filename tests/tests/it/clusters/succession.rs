@@ -108,7 +108,7 @@ fn neither_a_second_failover_nor_the_interval_of_one_disk_takes_points_from_the_
     a.done("volume create log 1M --tag vm=web");
     let created = a.run(&format!("replication create log --to {B} --every 10m --keep 20"));
     assert!(created.code == 0 && created.stderr.contains("have different intervals"), "{}", created.text());
-    a.done(&format!("replication create root --to {B} --keep {}", history.len() + 1));
+    a.done(&format!("replication create root --to {B} --keep {} --yes", history.len() + 1));
     // These stand for the points that are due for the other disk.
     for _ in 0..3 {
         a.done("replication sync log");
