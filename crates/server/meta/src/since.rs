@@ -71,3 +71,5 @@ pub const RISKS: Level = Level(6);
 pub const CLAIMS: Level = Level(7);
 /// What a clone has inherited past its end is told from the appends of a writer that died.
 pub const INHERITED_TAILS: Level = Level(7);
+/// A directory with snapshots may be below another.
+pub const NESTED_ROOTS: Level = Level(7);
