@@ -109,8 +109,11 @@ pub trait Volume {
     /// The lease was recalled, and stays for a writer. The recall may be a request to freeze the content.
     fn keep_despite_recall(&self) {}
 
-    /// Hints that the file will be overwritten, so that a packed file moves to its own volume beforehand.
-    fn expect_overwrites(&self, _when: Overwrites) {}
+    /// Hints that the file will be overwritten, so that a packed file moves to its own volume beforehand. True if it
+    /// has begun to move. A flush then ends after the move.
+    fn expect_overwrites(&self, _when: Overwrites) -> bool {
+        false
+    }
 
     /// True for a file that is read without a lease. It is not kept beyond its last close.
     fn is_unleased(&self) -> bool {

@@ -150,8 +150,10 @@ impl File {
     }
 
     pub(crate) fn expect_overwrites(&self, when: Overwrites) {
-        if let Some(volume) = self.held(LeaseMode::Exclusive) {
-            volume.expect_overwrites(when);
+        let is_moving = self.held(LeaseMode::Exclusive).is_some_and(|volume| volume.expect_overwrites(when));
+        // The sync must wait for the move, which needs the metadata servers, even if all writes are durable.
+        if is_moving && when == Overwrites::AfterSync {
+            self.writes.note_answered();
         }
     }
 

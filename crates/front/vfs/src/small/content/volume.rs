@@ -154,7 +154,7 @@ impl Volume for SmallFile {
         });
     }
 
-    fn expect_overwrites(&self, when: Overwrites) {
+    fn expect_overwrites(&self, when: Overwrites) -> bool {
         let content = &self.0;
         let options = &self.0.shared.options;
         let is_packed = matches!(*content.form.borrow(), Form::Packed { .. });
@@ -167,6 +167,7 @@ impl Volume for SmallFile {
         if is_due {
             content.enqueue_unpack();
         }
+        is_due && is_packed
     }
 
     fn is_unleased(&self) -> bool {
