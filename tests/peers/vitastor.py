@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures `cairn bench --suite paths` and Vitastor in alternating runs, and prints median rates and CPU times.
+"""Measures `cairn bench --suite paths` and Vitastor in alternating runs, and prints rates, tails and CPU times.
 
 It needs etcd, etcdctl, node, lp_solve and fio. The method is in docs/performance.md.
 """
@@ -39,6 +39,8 @@ class Run(NamedTuple):
     rate: float
     # Of the client and all servers, for each operation.
     cpu_us: float
+    p99_us: float
+    p999_us: float
 
 
 class Layout(NamedTuple):
@@ -131,15 +133,18 @@ class Vitastor:
         before = self.cpu_seconds()
         output("fio", "--thread", "--name=bench", f"--ioengine={engine}", f"--conf={self.config}", "--pool=1",
                "--inode=1", f"--size={self.layout.volume_bytes}", "--direct=1", f"--rw={direction}", f"--bs={block}",
-               f"--iodepth={depth}", "--output-format=json", f"--output={report}", *options, *more,
-               LD_PRELOAD=str(engine))
+               f"--iodepth={depth}", "--output-format=json", f"--output={report}", "--lat_percentiles=1",
+               *options, *more, LD_PRELOAD=str(engine))
         servers = self.cpu_seconds() - before
         text = report.read_text()
         job = json.loads(text[text.index("{"):])["jobs"][0]
         # fio's own figure leaves out its start, and is a percentage of the job's time in milliseconds.
         client = (job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] / 1000
-        operations = job["read"]["total_ios"] + job["write"]["total_ios"]
-        return Run(job["read"]["iops"] + job["write"]["iops"], (servers + client) * 1e6 / operations)
+        own = job["read" if "read" in direction else "write"]
+        # fio times a flush by itself. Adding its tail would overstate that of the pair, so it is left out.
+        tails = own["lat_ns"]["percentile"]
+        cpu_us = (servers + client) * 1e6 / own["total_ios"]
+        return Run(own["iops"], cpu_us, tails["99.000000"] / 1000, tails["99.900000"] / 1000)
 
 
 @contextlib.contextmanager
@@ -155,7 +160,7 @@ def running(tree: Path, directory: Path, layout: Layout) -> Iterator[Vitastor]:
 
 
 def median(runs: list[Run]) -> Run:
-    return Run(statistics.median(run.rate for run in runs), statistics.median(run.cpu_us for run in runs))
+    return Run(*(statistics.median(figures) for figures in zip(*runs, strict=True)))
 
 
 def main() -> None:
@@ -184,14 +189,16 @@ def main() -> None:
                           "--runtime", args.runtime, "--topology", args.topology, CAIRN_KEEP_AWAKE="0")
             for row in json.loads(rows):
                 for path in [path for path in ("library", "vhost", "nbd", "attached") if path in row]:
-                    run = Run(row[path]["iops"], row[path]["cpu_us"])
+                    run = Run(*(row[path][field] for field in ("iops", "cpu_us", "p99_us", "p999_us")))
                     runs[f"{cairn}, {row['topology']}, {path}"][row["load"]].append(run)
     for title, loads in runs.items():
-        print(f"\n{title}\n{'load':<26}{'op/s':>9}{'least':>9}{'most':>9}  over Vitastor  cpu us/op  Vitastor's")
+        print(f"\n{title}\n{'load':<26}{'op/s':>9}{'least':>9}{'most':>9}  over Vitastor  cpu us/op  Vitastor's"
+              "     p99  Vitastor's   p99.9  Vitastor's")
         for name, own in loads.items():
             ours, theirs, rates = median(own), median(runs["Vitastor"][name]), [run.rate for run in own]
             print(f"{name:<26}{ours.rate:>9.0f}{min(rates):>9.0f}{max(rates):>9.0f}{ours.rate / theirs.rate:>15.2f}"
-                  f"{ours.cpu_us:>11.1f}{theirs.cpu_us:>12.1f}")
+                  f"{ours.cpu_us:>11.1f}{theirs.cpu_us:>12.1f}"
+                  f"{ours.p99_us:>8.0f}{theirs.p99_us:>12.0f}{ours.p999_us:>8.0f}{theirs.p999_us:>12.0f}")
 
 
 if __name__ == "__main__":

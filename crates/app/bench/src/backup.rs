@@ -5,6 +5,7 @@ mod files;
 
 use super::report::{Goal, Line};
 use super::{BenchArgs, Part, report_of, suite};
+use crate::suite::{rclone_variables, variable};
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::{Local, jobs, volumes};
 use cairn_backup::catalog;
@@ -93,10 +94,6 @@ async fn back_up(local: &Local, target: &str, new: &NewBackup) -> Result<(f64, c
     Ok((seconds, catalog::list(local, target, None).await?.pop().context("the backup is not listed")?))
 }
 
-fn variable(name: &str) -> Result<String> {
-    std::env::var(name).with_context(|| format!("read {name}"))
-}
-
 fn median(mut values: Vec<f64>) -> f64 {
     values.cold_sort_by(f64::total_cmp);
     values[values.len() / 2]
@@ -112,13 +109,9 @@ fn noise(rng: &mut Rng) -> BufMut {
 /// Runs rclone, for which `s3:` is quickstart's gateway. Returns the seconds that it took.
 async fn rclone(words: &[&str]) -> Result<f64> {
     let mut command = tokio::process::Command::new("rclone");
-    command.args(["--config", "/dev/null", "--quiet"]).args(words).env_remove("AWS_CA_BUNDLE");
-    command.envs([("RCLONE_CONFIG_S3_TYPE", "s3"), ("RCLONE_CONFIG_S3_PROVIDER", "Other")]);
-    for (name, ours) in [("ENDPOINT", ""), ("ACCESS_KEY_ID", "_ACCESS_KEY"), ("SECRET_ACCESS_KEY", "_SECRET_KEY")] {
-        command.env(format!("RCLONE_CONFIG_S3_{name}"), variable(&format!("CAIRN_S3{ours}"))?);
-    }
+    command.arg("--quiet").args(words).envs(rclone_variables(variable("CAIRN_S3")?)?);
     let begun = Instant::now();
-    let status = command.env("AWS_EC2_METADATA_DISABLED", "true").status().await.context("start rclone")?;
+    let status = command.status().await.context("start rclone")?;
     ensure!(status.success(), "rclone {} ended with {status}", words.join(" "));
     Ok(begun.elapsed().as_secs_f64())
 }

@@ -5,6 +5,7 @@
 
 use super::report::{self, Figures, Goal, Line};
 use super::{BenchArgs, report_of, suite};
+use crate::suite::variable;
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_command::context::{Context, block_on_config};
@@ -177,7 +178,6 @@ struct Api {
 
 impl Api {
     fn of_quickstart() -> Result<Self> {
-        let variable = |name| std::env::var(name).with_context(|| format!("read {name}"));
         let agent = ureq::Agent::config_builder().proxy(None).timeout_global(Some(TIMEOUT)).build().new_agent();
         Ok(Self {
             agent,

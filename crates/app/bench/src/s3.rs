@@ -2,6 +2,7 @@
 
 use super::report::{Goal, Line};
 use super::{BenchArgs, report_of, suite};
+use crate::suite::variable;
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_command::context::Context;
 use cairn_command::exit::usage;
@@ -232,7 +233,6 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         let words = ["bench", "--suite", "s3", "--size", &size, "--runtime", &seconds, "--keys", &keys];
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
     }
-    let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
     let signer = Signer { access_key: variable("CAIRN_S3_ACCESS_KEY")?, secret_key: variable("CAIRN_S3_SECRET_KEY")? };
     let cairn = Server { host: variable("CAIRN_S3")?.replace("http://", ""), signer: signer.clone() };
     let dir = PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?);

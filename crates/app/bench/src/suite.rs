@@ -101,6 +101,25 @@ pub fn executable(args: &BenchArgs) -> Result<PathBuf> {
     }
 }
 
+/// A variable that the quickstart has set.
+pub fn variable(name: &str) -> Result<String> {
+    std::env::var(name).with_context(|| format!("read {name}"))
+}
+
+/// The variables that make `s3:` this service for rclone, with the keys of the quickstart.
+pub fn rclone_variables(endpoint: String) -> Result<[(&'static str, String); 8]> {
+    Ok([
+        ("AWS_EC2_METADATA_DISABLED", "true".to_owned()),
+        ("AWS_CA_BUNDLE", String::new()),
+        ("RCLONE_CONFIG", "/dev/null".to_owned()),
+        ("RCLONE_CONFIG_S3_TYPE", "s3".to_owned()),
+        ("RCLONE_CONFIG_S3_PROVIDER", "Other".to_owned()),
+        ("RCLONE_CONFIG_S3_ENDPOINT", endpoint),
+        ("RCLONE_CONFIG_S3_ACCESS_KEY_ID", variable("CAIRN_S3_ACCESS_KEY")?),
+        ("RCLONE_CONFIG_S3_SECRET_ACCESS_KEY", variable("CAIRN_S3_SECRET_KEY")?),
+    ])
+}
+
 /// True in the process that [`run_in_quickstart`] has started.
 pub fn is_in_own_quickstart() -> bool {
     std::env::var_os(BEGUN).is_some()

@@ -8,6 +8,7 @@ mod nfs_clients;
 use super::cpu::Meter;
 use super::report::{Goal, Line};
 use super::{BenchArgs, Part, SERVER_ROLES, raw_dir, report_of, suite};
+use crate::suite::variable;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use cairn_command::context::Context;
 use cairn_command::report::Report;
@@ -98,7 +99,6 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
 }
 
 fn block_lines(dir: &Path, size: u64) -> Result<Vec<Line>> {
-    let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
     let iscsi_url = variable("CAIRN_ISCSI")?;
     let nqn = variable("CAIRN_NVME_NQN")?;
     let target_url = iscsi_url.rsplit_once('/').context("read CAIRN_ISCSI")?.0;

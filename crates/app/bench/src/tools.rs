@@ -5,6 +5,7 @@ mod scripts;
 
 use super::report::{Goal, Line};
 use super::s3::Minio;
+use super::suite::{rclone_variables, variable};
 use super::{BenchArgs, raw_dir, report_of, suite};
 use anyhow::{Context as _, Result, ensure};
 use cairn_command::context::Context;
@@ -144,30 +145,17 @@ impl Bench<'_> {
         }
         let access_key = variable("CAIRN_S3_ACCESS_KEY")?;
         let secret_key = variable("CAIRN_S3_SECRET_KEY")?;
-        let minio = Minio::start(&self.dir, Signer { access_key: access_key.clone(), secret_key: secret_key.clone() })?;
+        let minio = Minio::start(&self.dir, Signer { access_key, secret_key })?;
+        let services = [rclone_variables(variable("CAIRN_S3")?)?, rclone_variables(minio.endpoint())?];
         for tree in inputs::trees(self.percent) {
-            let sides = [variable("CAIRN_S3")?, minio.endpoint()].map(|endpoint| {
-                let settings = [
-                    ("TREE", tree.name),
-                    ("AWS_EC2_METADATA_DISABLED", "true"),
-                    ("AWS_CA_BUNDLE", ""),
-                    ("RCLONE_CONFIG", "/dev/null"),
-                    ("RCLONE_CONFIG_S3_TYPE", "s3"),
-                    ("RCLONE_CONFIG_S3_PROVIDER", "Other"),
-                    ("RCLONE_CONFIG_S3_ENDPOINT", &endpoint),
-                    ("RCLONE_CONFIG_S3_ACCESS_KEY_ID", &access_key),
-                    ("RCLONE_CONFIG_S3_SECRET_ACCESS_KEY", &secret_key),
-                ];
-                settings.map(|(name, value)| (name, value.into())).into()
+            let sides = services.each_ref().map(|variables| {
+                let variables = variables.iter().map(|(name, value)| (*name, value.into()));
+                variables.chain([("TREE", tree.name.into())]).collect()
             });
             self.compare(&scripts::OBJECTS, tree.name, "MinIO", &sides)?;
         }
         Ok(())
     }
-}
-
-fn variable(name: &str) -> Result<String> {
-    std::env::var(name).with_context(|| format!("read {name}"))
 }
 
 /// Says so if it is not.

@@ -95,6 +95,11 @@ pub const OBJECTS: [Script; 4] = [
         timed: r#"rclone -q copy "s3:tools/$TREE" copy"#,
         check: r#"diff -r "$TREE" copy; rm -r copy"#,
     },
-    Script { name: "rclone touch", program: "rclone", timed: r#"rclone -q touch -R -C "s3:tools/$TREE""#, check: "" },
+    Script {
+        name: "rclone touch",
+        program: "rclone",
+        timed: r#"rclone -q touch -R -t 2020-02-15T00:00:00 "s3:tools/$TREE""#,
+        check: r#"test "$(rclone -q lsf -R --files-only --format t "s3:tools/$TREE" | cut -c-7 | sort -u)" = 2020-02"#,
+    },
     Script { name: "rclone delete", program: "rclone", timed: r#"rclone -q delete "s3:tools/$TREE""#, check: "" },
 ];
