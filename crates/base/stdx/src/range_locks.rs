@@ -42,6 +42,8 @@ pub struct RangeLocks {
     cells: FixedMap<u64, Vec<u64>>,
     wide: Vec<u64>,
     spare: Vec<Vec<u64>>,
+    /// How many tickets wait. Mostly none does, and a release need not search.
+    waiting: usize,
 }
 
 impl RangeLocks {
@@ -63,6 +65,7 @@ impl RangeLocks {
         }
         let before = self.held.insert(ticket, mine);
         assert!(before.is_none(), "a ticket is used once");
+        self.waiting += usize::from(blockers > 0);
         blockers == 0
     }
 
@@ -92,15 +95,18 @@ impl RangeLocks {
             self.wide.retain(|other| *other != ticket);
         } else {
             for cell in mine.first_cell()..=mine.last_cell() {
-                let tickets = self.cells.get_mut(&cell).expect("the cell of a held lock exists");
+                let mut tickets = self.cells.remove(&cell).expect("the cell of a held lock exists");
                 tickets.retain(|other| *other != ticket);
-                if tickets.is_empty() {
-                    let empty = self.cells.remove(&cell).expect("just seen");
-                    if self.spare.len() < 64 {
-                        self.spare.push(empty);
-                    }
+                if !tickets.is_empty() {
+                    self.cells.insert(cell, tickets);
+                } else if self.spare.len() < 64 {
+                    self.spare.push(tickets);
                 }
             }
+        }
+        self.waiting -= usize::from(mine.blockers > 0);
+        if self.waiting == 0 {
+            return;
         }
         let from = ready.len();
         let mut later = std::mem::take(ready);
@@ -118,12 +124,12 @@ impl RangeLocks {
                 kept += 1;
             }
         }
+        self.waiting -= kept - from;
         later.truncate(kept);
         later[from..].sort_unstable();
         *ready = later;
     }
 
-    /// True when nothing is held or waited for.
     /// True when no lock is held or waited for.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()

@@ -110,23 +110,27 @@ impl Style {
     /// Header of the only chunk of a reply.
     fn chunk(self, output: &mut Output, ticket: &Ticket, kind: u16, size: usize) {
         let magic = if self == Style::Extended { EXTENDED_REPLY_MAGIC } else { STRUCTURED_REPLY_MAGIC };
-        output.put(&magic.to_be_bytes());
-        output.put(&chunk::FLAG_DONE.to_be_bytes());
-        output.put(&kind.to_be_bytes());
-        output.put(&ticket.cookie.to_be_bytes());
-        if self == Style::Extended {
-            output.put(&ticket.offset.to_be_bytes());
-            output.put(&(size as u64).to_be_bytes());
-        } else {
-            output.put(&u32::try_from(size).expect("payloads are bounded").to_be_bytes());
-        }
+        output.gather(|header| {
+            header.extend(magic.to_be_bytes());
+            header.extend(chunk::FLAG_DONE.to_be_bytes());
+            header.extend(kind.to_be_bytes());
+            header.extend(ticket.cookie.to_be_bytes());
+            if self == Style::Extended {
+                header.extend(ticket.offset.to_be_bytes());
+                header.extend((size as u64).to_be_bytes());
+            } else {
+                header.extend(u32::try_from(size).expect("payloads are bounded").to_be_bytes());
+            }
+        });
     }
 }
 
 fn simple(output: &mut Output, error: u32, ticket: &Ticket) {
-    output.put(&SIMPLE_REPLY_MAGIC.to_be_bytes());
-    output.put(&error.to_be_bytes());
-    output.put(&ticket.cookie.to_be_bytes());
+    output.gather(|header| {
+        header.extend(SIMPLE_REPLY_MAGIC.to_be_bytes());
+        header.extend(error.to_be_bytes());
+        header.extend(ticket.cookie.to_be_bytes());
+    });
 }
 
 /// Joins extents into runs of `(length, state)` and checks that the device covered the range from its start.

@@ -91,6 +91,9 @@ impl Bench {
     fn drain(&mut self) {
         while let Some(event) = self.events.pop_front() {
             self.step(|core, now, out| core.step(now, Event::Net(event), out));
+            if self.events.is_empty() {
+                self.step(|core, now, out| core.step(now, Event::Turn, out));
+            }
         }
     }
 

@@ -29,7 +29,7 @@ use cairn_wire::auth::AuthError;
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{HeardLog, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
-use cairn_wire::{Effects, Event, LinkId, Now, Process};
+use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEvent, Now, Process};
 use network::NetworkReports;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -975,7 +975,14 @@ impl Process for ClientCore {
                 let (mut ctx, _) = self.ctx(now, out);
                 ctx.session.start(&mut ctx.io);
             }
-            Event::Net(event) => self.on_net(now, event, out),
+            Event::Net(event) => {
+                let is_data = matches!(&event, NetEvent::Frame { frame, .. } if frame.kind == FrameKind::DataReply);
+                self.on_net(now, event, out);
+                // The turn that follows keeps house once for all replies.
+                if is_data && self.servers.events.is_empty() && self.session.ended.is_none() {
+                    return;
+                }
+            }
             Event::Timer => self.on_timer(now, out),
             Event::Disk(..) | Event::Turn => {}
         }

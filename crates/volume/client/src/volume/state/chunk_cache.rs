@@ -126,13 +126,11 @@ impl ChunkCache {
 
     /// The cached state of a chunk, which is inserted if absent and marked as recently used.
     pub(crate) fn chunk(&mut self, index: u64) -> &mut Chunk {
-        if !self.chunks.contains_key(&index) {
-            while self.chunk_order.len() >= MAP_CACHE_MAX && self.evict() {}
-            let chunk = Chunk { known: self.is_complete, ..Chunk::default() };
-            self.chunks.insert(index, chunk);
+        while self.chunk_order.len() >= MAP_CACHE_MAX && !self.chunks.contains_key(&index) && self.evict() {}
+        let chunk = self.chunks.entry(index).or_insert_with(|| {
             self.chunk_order.push_back(index);
-        }
-        let chunk = self.chunks.get_mut(&index).expect("just made");
+            Chunk { known: self.is_complete, ..Chunk::default() }
+        });
         chunk.used = true;
         chunk
     }
