@@ -120,7 +120,7 @@ impl World {
             return Vec::new();
         }
         let has_undecided_primary = primaries.iter().any(|it| self.sites[*it].log.standing != Standing::Alone);
-        let own = Readiness { can_write: self.has_storage(site), has_undecided_primary };
+        let own = Readiness { can_write: self.has_storage(site), has_undecided_primary, is_partial: false };
         let sides: Vec<_> = secondaries.iter().map(|it| (*it, self.sites[*it].side().clone())).collect();
         let reports = Watch::report(now, &mut self.watches(&sides), Some(WITNESS_NAME), own);
         secondaries.into_iter().zip(reports).collect()

@@ -23,6 +23,7 @@ mod rights;
 mod roles;
 mod split;
 mod unit;
+mod writers;
 
 pub use cairn_forward::{Nexus, UnitError, message, reservations};
 pub use device::UnitDevice;

@@ -25,6 +25,8 @@ pub struct Readiness {
     pub can_write: bool,
     /// Another disk of the machine is a primary here and still has a round, so the other site may have taken it over.
     pub has_undecided_primary: bool,
+    /// The machine has a disk that is not mirrored, which would stay behind.
+    pub is_partial: bool,
 }
 
 /// Why a group asks to take over.
@@ -88,7 +90,7 @@ impl Watch {
     ) -> Vec<Report> {
         assert!(group.iter().all(|(_, side)| !side.is_primary()), "only secondaries watch");
         let round = |side: &Side| side.round.filter(|_| witness.is_some() && side.witness.as_deref() == witness);
-        let claim = if group.iter().any(|(watch, side)| round(side).is_none() || watch.must_decline) {
+        let claim = if own.is_partial || group.iter().any(|(watch, side)| round(side).is_none() || watch.must_decline) {
             None
         } else if own.can_write && group.iter().any(|member| member.0.is_primary_stalled) {
             Some(Claim::Stalled)

@@ -108,6 +108,11 @@ pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
     Ok(store.get::<Tracked>(&key(volume)).await?.map(|stored| Tracked { revision: stored.revision, ..stored.value }))
 }
 
+/// True for a primary that knows of its successor.
+pub async fn is_superseded(store: &Store, volume: VolumeId) -> Result<bool> {
+    Ok(get(store, volume).await?.is_some_and(|tracked| tracked.successor.is_some()))
+}
+
 #[boxed]
 pub async fn all(store: &Store) -> Result<Vec<Tracked>> {
     let stored = store.list::<Tracked>(PREFIX).await?;

@@ -219,7 +219,10 @@ impl Mirrors {
             None => Ok(Vec::new()),
         };
         for (index, pair) in group.iter().enumerate() {
-            let obstacle = obstacle(answer.as_ref().map(|all| all.get(index)));
+            let obstacle = obstacle(answer.as_ref().map(|all| all.get(index))).or_else(|| {
+                let name = self.descriptions.unmirrored_disk(pair)?;
+                Some(format!("volume {name} of the same machine is not mirrored, and would stay behind"))
+            });
             let keys = pair.keys();
             let cover = Cover { obstacle, is_stalled: self.is_primary_stalled(pair) };
             let batch = Batch::new().expect(keys.pair, pair.revision).put_ephemeral(keys.cover, &cover);

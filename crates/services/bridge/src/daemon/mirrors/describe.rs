@@ -43,7 +43,18 @@ type Accepted = BTreeMap<String, (Facts, Instant)>;
 #[derive(Default)]
 pub(super) struct Descriptions {
     peers: RefCell<BTreeMap<String, Rc<Mutex<Accepted>>>>,
+    /// For each primary, a disk of its machine that is not mirrored with it.
+    unmirrored: RefCell<BTreeMap<u64, Option<String>>>,
     pub are_due: Notify,
+}
+
+impl Descriptions {
+    pub fn unmirrored_disk(&self, pair: &Pair) -> Option<String> {
+        if pair.side.is_primary() {
+            return self.unmirrored.borrow().get(&pair.volume).cloned().flatten();
+        }
+        pair.unmirrored.first().cloned()
+    }
 }
 
 impl Mirrors {
@@ -107,6 +118,7 @@ impl Mirrors {
                 unmirrored: unmirrored(pair, &pairs, &catalog),
                 is_stalled: self.is_primary_stalled(pair),
             };
+            self.descriptions.unmirrored.borrow_mut().insert(pair.volume, facts.unmirrored.first().cloned());
             if accepted.get(&pair.id).is_some_and(|it| it.0 == facts) {
                 continue;
             }

@@ -82,7 +82,8 @@ impl Mirrors {
                 || !site.pair(pair.volume()).await?.side.is_primary();
         }
         let can_write = !group.iter().any(|it| self.stalls.borrow().contains(it));
-        Ok(Readiness { can_write, has_undecided_primary })
+        let is_partial = group.iter().any(|it| !it.unmirrored.is_empty());
+        Ok(Readiness { can_write, has_undecided_primary, is_partial })
     }
 
     async fn take_group_over(&self, group: &[Pair], secondaries: &[Rc<Secondary>]) -> Result<()> {
