@@ -260,6 +260,10 @@ pub(crate) fn usage_key(bucket: u64, shard: u16) -> String {
     format!("{USAGE}{bucket:016x}/{shard}")
 }
 
+pub(crate) fn volume_tags() -> Vec<(String, Option<String>)> {
+    vec![("service".to_owned(), Some("s3".to_owned()))]
+}
+
 pub(crate) async fn create_volume(
     cluster: &Cluster,
     name: String,
@@ -267,8 +271,7 @@ pub(crate) async fn create_volume(
     template: Option<String>,
     settings: Settings,
 ) -> Result<VolumeId, cairn_export::Error> {
-    let tags = vec![("service".to_owned(), Some("s3".to_owned()))];
-    let change = VolumeChange { template, settings, tags };
+    let change = VolumeChange { template, settings, tags: volume_tags() };
     let source = cairn_export::keys::s3_source(cluster, size).await?;
     Ok(cluster.ask(ask::catalog::Create { name: Some(name), source, change }).await?.volume)
 }

@@ -7,6 +7,8 @@ pub const VERSIONS: u8 = b'o';
 pub const UPLOADS: u8 = b'u';
 pub const GARBAGE: u8 = b'g';
 pub const SEGMENTS: u8 = b's';
+/// The id of the volume of each segment.
+pub const VOLUMES: u8 = b'v';
 pub const USAGE: u8 = b'b';
 pub const CLOSED: u8 = b'c';
 /// The last sequence number.

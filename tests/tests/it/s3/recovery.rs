@@ -35,6 +35,10 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     ] {
         done(&cluster, line);
     }
+    let late = "late".repeat(100_000);
+    ann.put("/web/late", late.as_bytes()).ok();
+    ann.put("/new", b"").ok();
+    ann.put("/new/late", late.as_bytes()).ok();
     cluster.kill_everything();
     let dir = cluster.dir().display().to_string();
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
@@ -73,6 +77,16 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     api.post("/stopped-permissions/discard", json!({"ids": [old["id"]]})).expect(404);
     api.post("/stopped-permissions/resume", json!({"ids": ["s3-key"]})).expect(204);
     assert_eq!(ann.get("/web/index").ok().text(), "text");
+    assert!(ann.get("/web/late").ok().text() == late);
+    let found = poll("the new bucket is back", HANGS, || {
+        let buckets = list("s3 bucket list");
+        let names = buckets.as_array()?.iter().filter_map(|bucket| bucket["name"].as_str());
+        names.map(str::to_owned).find(|name| name.starts_with("recovered-"))
+    });
+    ann.get(&format!("/{found}")).fails(403, "AccessDenied");
+    done(&cluster, &format!("s3 bucket set {found} --owner ann"));
+    assert!(ann.get(&format!("/{found}/late")).ok().text() == late);
+    assert!(!done(&cluster, "volume list").contains("recovered"));
     ann.anonymous().get("/web").fails(403, "AccessDenied");
     let handle = cairn_service::Handle::spawn(cluster.client_config()).expect("connect");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

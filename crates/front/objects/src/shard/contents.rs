@@ -231,6 +231,7 @@ impl<V: Volumes> Contents<V> {
         self.segments.volumes.delete(segment).await?;
         let forget = self.index.run(move |index| {
             index.delete(keys::numbered(keys::SEGMENTS, segment));
+            index.delete(keys::numbered(keys::VOLUMES, segment));
             Ok(())
         });
         forget.await

@@ -81,8 +81,9 @@ impl Device for Mutex<Disks> {
 }
 
 impl Volumes for Arc<Mutex<Disks>> {
-    async fn create(&self, segment: u64) -> Result<u64, Error> {
-        lock(self).timed(|it| it.change(|all| assert!(all.insert(segment, Memory::default()).is_none()))).map(|()| 0)
+    async fn create(&self, segment: u64) -> Result<(cairn_types::VolumeId, u64), Error> {
+        lock(self).timed(|it| it.change(|all| assert!(all.insert(segment, Memory::default()).is_none())))?;
+        Ok((cairn_types::VolumeId(segment), 0))
     }
 
     async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error> {

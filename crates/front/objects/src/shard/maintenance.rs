@@ -34,7 +34,13 @@ impl Shard {
         let accounting = async {
             let mut published = Published::default();
             let mut asked_at = None;
+            let mut has_all_buckets = false;
             loop {
+                if !has_all_buckets {
+                    let outcome = self.upkeep.step(self.name_recovered_buckets(catalog)).await;
+                    has_all_buckets = outcome.is_ok();
+                    self.report("take back recovered buckets", outcome);
+                }
                 if std::mem::replace(&mut asked_at, published.commits) != published.commits {
                     self.step("raise the format of the index", self.raise_format()).await;
                 }

@@ -8,6 +8,7 @@ mod conversion;
 mod crash_tests;
 mod entries;
 mod maintenance;
+mod recovered;
 mod segments;
 pub(crate) mod split;
 mod splitting;
@@ -57,7 +58,7 @@ impl Shard {
         let volume_id = layout.indexes[usize::from(number)];
         let volume = local.cluster.open(ChainOf::Volume(volume_id), false).await?;
         let index = Worker::start(Arc::new(SharedVolume::new(volume.clone()))).await?;
-        Ok(Self {
+        let shard = Self {
             number,
             local: local.clone(),
             volume,
@@ -67,7 +68,16 @@ impl Shard {
             is_closed: Cell::new(false),
             child: RefCell::default(),
             upkeep: maintenance::duty(),
-        })
+        };
+        match shard.name_recovered_segments().await {
+            Err(error @ Error::Unavailable(_)) => {
+                shard.close().await;
+                return Err(error);
+            }
+            // The other objects are served all the same.
+            outcome => shard.report("take back recovered segments", outcome),
+        }
+        Ok(shard)
     }
 
     /// True while no other gateway can have taken over.

@@ -7,6 +7,7 @@ use crate::scheme::Scheme;
 use crate::{Error, keys};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env::{Buf, BufMut};
+use cairn_types::VolumeId;
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -19,8 +20,8 @@ const PAUSED_SIZE_MIN: u64 = 64 << 20;
 
 /// Where segments are stored.
 pub trait Volumes {
-    /// Returns the revision of the scheme that the segment got.
-    async fn create(&self, segment: u64) -> Result<u64, Error>;
+    /// Returns the id of the volume, and the revision of the scheme that it got.
+    async fn create(&self, segment: u64) -> Result<(VolumeId, u64), Error>;
     async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error>;
     /// Deletes the volume of a segment, if it exists.
     async fn delete(&self, segment: u64) -> Result<(), Error>;
@@ -84,7 +85,13 @@ impl<V: Volumes> Segments<V> {
                     Ok(segment)
                 });
                 let segment = record.await?;
-                self.current_revision.set(self.volumes.create(segment).await?);
+                let (volume, revision) = self.volumes.create(segment).await?;
+                let record = index.run(move |index| {
+                    index.put(keys::numbered(keys::VOLUMES, segment), &volume.0);
+                    Ok(())
+                });
+                record.await?;
+                self.current_revision.set(revision);
                 (segment, 0)
             }
         };

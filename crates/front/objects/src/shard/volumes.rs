@@ -7,6 +7,7 @@ use crate::scheme::{SCHEME, Scheme};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_export::{Cluster, Volume};
 use cairn_service::Store;
+use cairn_types::VolumeId;
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::RefCell;
@@ -48,7 +49,7 @@ impl ClusterVolumes {
         }
         // The exclusive lease fences whatever an earlier owner still has in flight.
         let id = match self.cluster.volume(&self.name(segment)).await {
-            // A recovery of the metadata has not known its name, so waiting would not help.
+            // A recovery of the metadata has not found it, so waiting would not help.
             Err(error) if error.is_not_found() => return Err(Error::Damaged(error.to_string())),
             found => found?.volume,
         };
@@ -69,12 +70,13 @@ impl ClusterVolumes {
 
 impl Volumes for ClusterVolumes {
     /// A segment is replicated while it fills, so that it becomes one sealed layer and not many.
-    async fn create(&self, segment: u64) -> Result<u64, Error> {
+    async fn create(&self, segment: u64) -> Result<(VolumeId, u64), Error> {
         let scheme = self.store.get::<Scheme>(SCHEME).await?;
         let settings = scheme.as_ref().map(|it| it.value.replicated()).unwrap_or_default();
-        create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone(), settings).await?;
+        let volume =
+            create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone(), settings).await?;
         self.volume(segment).await?;
-        Ok(scheme.map_or(0, |it| it.revision))
+        Ok((volume, scheme.map_or(0, |it| it.revision)))
     }
 
     async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error> {
