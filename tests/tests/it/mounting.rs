@@ -88,11 +88,17 @@ fn mounts_take_options_come_by_fstab_and_replace_a_dead_one() {
     assert!(dir.line().starts_with("cairn://quickstart ") && dir.line().contains(" fuse.cairn rw,nosuid,nodev"));
     fs::write(dir.0.join("g"), b"through fstab").expect("write");
 
+    let locked = fs::File::create(dir.0.join("lock")).expect("create");
+    locked.lock().expect("lock");
     process::signal(server_of(&dir.0), libc::SIGKILL);
     poll("the mount is dead", HANGS, || {
         (fs::metadata(&dir.0).err()?.raw_os_error() == Some(libc::ENOTCONN)).then_some(())
     });
     cluster.cairn(&["mount", dir.text()]).must_succeed("mount over a dead one");
+    let write = || fs::write(dir.0.join("h"), b"x");
+    assert_eq!(write().expect_err("a lock was lost").kind(), ErrorKind::ReadOnlyFilesystem);
+    drop(locked);
+    poll("the mount takes changes again", HANGS, || write().ok());
     // The dead mount has its lease until its session ends, which takes longer when the leader changes meanwhile.
     let read = poll("the dead mount's lease has ended", HANGS, || match fs::read(dir.0.join("g")) {
         Err(error) if error.kind() == ErrorKind::ResourceBusy => None,

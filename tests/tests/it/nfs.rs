@@ -59,6 +59,33 @@ impl Site {
 }
 
 #[test]
+#[ignore = "soak"]
+fn a_client_sees_the_appends_of_a_dead_mount() {
+    needs_fuse!();
+    let mut site = Site::new(Cluster::start(HANGS));
+    let dying = crate::mounting::MountPoint(site.cluster.beside("dying"));
+    fs::create_dir(&dying.0).expect("make a mount point");
+    site.cluster.run_by_hand("dying", &["mount", "--foreground", dying.0.to_str().expect("UTF-8")]);
+    poll("it is mounted", HANGS, || cairn_tests::process::is_mounted(&dying.0).then_some(()));
+    let logs = ["log", "other"].map(|name| {
+        let path = dying.0.join(&site.path[1..]).join(name);
+        fs::write(&path, vec![1; 100_000]).expect("write");
+        fs::File::options().append(true).open(&path).expect("open")
+    });
+    logs.iter().for_each(|mut file| std::io::Write::write_all(&mut file, &[2; 500]).expect("append"));
+    site.cluster.kill("dying");
+
+    let (mut nfs, root) = site.mount(0, &[]);
+    let file = nfs.lookup(&root, "log").expect("look up");
+    poll("the dead mount's lease has ended", HANGS, || {
+        (nfs.getattr(&file).expect("getattr").size == 100_500).then_some(())
+    });
+    poll("so does a mount", HANGS, || {
+        (fs::metadata(site.cluster.work_dir().join("other")).expect("stat").len() == 100_500).then_some(())
+    });
+}
+
+#[test]
 fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
     needs_fuse!();
     let mut site = Site::new(Cluster::shared());

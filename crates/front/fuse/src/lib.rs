@@ -9,6 +9,7 @@
 mod abort_guard;
 pub mod driver;
 mod kernel;
+mod lock_holders;
 pub mod mount;
 mod mount_table;
 pub mod options;

@@ -5,6 +5,7 @@ pub mod hand_over;
 use crate::abort_guard::AbortGuard;
 use crate::kernel::connection::Connection;
 use crate::kernel::dispatch::Kernel;
+use crate::lock_holders::LostLocks;
 use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
@@ -41,6 +42,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(4);
 const USER_STUCK_AFTER: Duration = Duration::from_secs(20);
 /// A session that ends later than this after its unmounting is kept by somebody.
 const TELL_AFTER: Duration = Duration::from_secs(3);
+/// How often it looks whether the holders of lost locks are gone.
+const HOLDERS_PERIOD: Duration = Duration::from_millis(200);
 
 /// Why a file system was not mounted or unmounted.
 #[derive(Debug, thiserror::Error)]
@@ -130,7 +133,11 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         let _ = runner.shutdown();
         MountError::Subdirectory(error)
     })?;
-    let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
+    let mountpoint = fs::canonicalize(&options.mountpoint).unwrap_or_else(|_| options.mountpoint.clone());
+    if let Some(lost) = LostLocks::find(&mountpoint) {
+        await_holders(id, Arc::clone(&runner), &log, lost);
+    }
+    let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options, &mountpoint);
     let connection = kernel.connection();
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
         connection.device.attach(session.as_fd())?;
@@ -144,12 +151,33 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
             return Err(mount_error(source));
         }
     };
-    let mountpoint = fs::canonicalize(&options.mountpoint).unwrap_or_else(|_| options.mountpoint.clone());
     if let Err(error) = device_of(&mountpoint).and_then(|device| raise_read_ahead(&device)) {
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
     let guard = start_guard(&mountpoint, &log);
     Ok(Mounted { id, runner, session: Some(session), connection: Arc::downgrade(&connection), guard, mountpoint, log })
+}
+
+/// Keeps mount `id` from changing anything while programs believe in locks of the mount before it.
+fn await_holders(id: u64, runner: Arc<dyn Runner>, log: &Log, lost: LostLocks) {
+    let bar = move |is_barred| move |core: &Rc<Core>| core.set_has_earlier_lost_lock(is_barred);
+    let holders = holders_text(&lost.holders());
+    log.line(format_args!(
+        "the last mount here has died with locks; this one refuses all changes until their files are closed{holders}"
+    ));
+    ask(&*runner, id, bar(true));
+    let thread_log = log.clone();
+    let watch = move || {
+        while !lost.holders().is_empty() {
+            #[expect(clippy::disallowed_methods, reason = "it waits for other processes, on a thread of its own")]
+            std::thread::sleep(HOLDERS_PERIOD);
+        }
+        ask(&*runner, id, bar(false));
+        thread_log.line(format_args!("all locks of the last mount are released; this mount accepts changes again"));
+    };
+    if let Err(error) = std::thread::Builder::new().name("cairn-locks".to_owned()).spawn(watch) {
+        log.line(format_args!("cannot watch these files, so mount again once they are closed: {error}"));
+    }
 }
 
 /// A core on the client's thread that has no kernel yet.
@@ -299,7 +327,7 @@ pub fn unmount(mountpoint: &Path, detach: bool) -> io::Result<()> {
 }
 
 /// Processes of which `matches` holds: id and name. Those of other users are seen by root only.
-fn processes(matches: impl Fn(&Path) -> bool) -> Vec<(u32, String)> {
+pub(crate) fn processes(matches: impl Fn(&Path) -> bool) -> Vec<(u32, String)> {
     let Ok(all) = fs::read_dir("/proc") else { return Vec::new() };
     let pids = all.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let name = |pid: u32| {

@@ -177,6 +177,11 @@ pub trait Backend {
         done(Ok(()));
     }
 
+    /// True if the last answer about this file said that its writer has died, and its size is not recovered yet.
+    fn is_unsized(&self, _inode: InodeId) -> bool {
+        false
+    }
+
     /// True with `async-metadata`, where a close promises nothing.
     fn defers_closes(&self) -> bool {
         false

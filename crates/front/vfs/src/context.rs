@@ -21,6 +21,8 @@ pub(crate) struct Context {
     has_unsynced_loss: Cell<bool>,
     stays_read_only: Cell<bool>,
     has_lost_lock: Cell<bool>,
+    /// A program has lost its lock with the previous mount at this place.
+    has_earlier_lost_lock: Cell<bool>,
 }
 
 impl Context {
@@ -35,6 +37,7 @@ impl Context {
             has_unsynced_loss: Cell::default(),
             stays_read_only: Cell::default(),
             has_lost_lock: Cell::default(),
+            has_earlier_lost_lock: Cell::default(),
         })
     }
 
@@ -62,7 +65,7 @@ impl Context {
 
     /// True while a program has a lost lock. With [`Settings::read_only_on_lost_lock`] it stays so.
     pub fn is_read_only(&self) -> bool {
-        self.has_lost_lock.get() || self.stays_read_only.get()
+        self.has_lost_lock.get() || self.has_earlier_lost_lock.get() || self.stays_read_only.get()
     }
 
     /// Makes the mount read-only for good. Returns true the first time.
@@ -72,11 +75,15 @@ impl Context {
 
     /// True if the mount will accept changes again once the lost locks are released.
     pub fn awaits_lost_lock(&self) -> bool {
-        self.has_lost_lock.get() && !self.stays_read_only.get()
+        self.is_read_only() && !self.stays_read_only.get()
     }
 
     pub fn set_has_lost_lock(&self, has_lost_lock: bool) {
         self.has_lost_lock.set(has_lost_lock);
+    }
+
+    pub fn set_has_earlier_lost_lock(&self, has_lost_lock: bool) {
+        self.has_earlier_lost_lock.set(has_lost_lock);
     }
 
     /// Records that unflushed writes may have been lost.

@@ -153,6 +153,8 @@ pub enum Content {
     Empty,
     /// The file is packed.
     Packed(Pointer),
+    /// Its last writer has died, and may have added to it. The next lease recovers its size.
+    Unsized,
 }
 
 /// An inode as a client caches it.

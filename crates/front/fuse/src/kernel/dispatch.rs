@@ -10,6 +10,7 @@ use crate::kernel::convert::{
 use crate::kernel::lock_bursts::LockBursts;
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::removal_reply;
+use crate::lock_holders::LockHolders;
 use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
@@ -74,12 +75,19 @@ pub(crate) struct Kernel {
     local_locks: bool,
     read_locks: ReadLocks,
     lock_bursts: LockBursts,
+    lock_holders: LockHolders,
     connection: Arc<Connection>,
 }
 
 impl Kernel {
     /// The kernel's side of mount `id`.
-    pub fn new(id: u64, runner: Arc<dyn Runner>, log: Log, options: &MountOptions) -> Self {
+    pub fn new(
+        id: u64,
+        runner: Arc<dyn Runner>,
+        log: Log,
+        options: &MountOptions,
+        mountpoint: &std::path::Path,
+    ) -> Self {
         let cluster = options.cluster.clone();
         let writeback = options.writeback;
         Self {
@@ -94,6 +102,7 @@ impl Kernel {
             local_locks: options.local_locks,
             read_locks: ReadLocks::default(),
             lock_bursts: LockBursts::default(),
+            lock_holders: LockHolders::new(mountpoint),
             connection: Arc::new(Connection::new(options.threads.max(1))),
         }
     }
@@ -690,6 +699,9 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         let wanted = lock_of(request, handle, owner, pid, start, end, kind);
         self.connection.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        if let Err(error) = self.lock_holders.note_lock(handle.0, inode.0) {
+            self.log.line(format_args!("if this mount dies, the next one will not know who has lost a lock: {error}"));
+        }
         let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
         if attempt(&self.read_locks, InodeId(inode.0), wanted) {
             reply.ok();
@@ -721,6 +733,7 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         reply.ok();
+        self.lock_holders.note_close(handle.0);
         self.run(move |core| core.release(handle.0));
     }
 

@@ -166,7 +166,7 @@ impl Inherited {
         descriptors: Descriptors,
     ) -> Result<Self, MountError> {
         let Started { id, log, notices } = start_core(&*runner, options, state.files.mount_id)?;
-        let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
+        let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options, &state.mountpoint);
         let connection = kernel.connection();
         let resumed = descriptors.get(state.device).and_then(|device| {
             let session = state.connection.resume(kernel, &device, session_config(options))?;

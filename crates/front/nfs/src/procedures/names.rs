@@ -20,7 +20,11 @@ const EXISTS: Failure = Failure::Status(nfsstat3::NFS3ERR_EXIST);
 impl Session<'_> {
     pub async fn entry(&self, directory: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
         let found = completion(|done| self.files.lookup(directory, name.to_vec(), Caller::Thread(0), done)).await?;
-        Ok(found.map(|stat| stat.attr))
+        match found {
+            // A client may append at this size without asking again.
+            Some(stat) if self.files.recover_size(stat.attr.inode).await => Ok(Some(self.attr(stat.attr.inode).await?)),
+            found => Ok(found.map(|stat| stat.attr)),
+        }
     }
 
     /// Looks a name up. `..` never leads out of the export, even from a directory that was moved out of it.

@@ -3,8 +3,16 @@
 //! A lock may guard any file, and the program may have passed its work to other processes. So the whole mount stops.
 
 use super::{Locks, Table, Unlock, without};
+use crate::core::Core;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
+
+impl Core {
+    /// Says whether a program still believes in a lock of the previous mount at this place.
+    pub fn set_has_earlier_lost_lock(&self, has_lost_lock: bool) {
+        self.context.set_has_earlier_lost_lock(has_lost_lock);
+    }
+}
 
 impl Locks {
     /// Another mount may have held the locks in `table`.

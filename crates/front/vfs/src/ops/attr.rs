@@ -2,8 +2,8 @@
 
 use crate::core::{Core, Done, Stat};
 use crate::kernel::credentials::Credentials;
-use crate::operation;
 use crate::ops::setattr;
+use crate::{Errno, completion, operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::SetAttr;
 use std::rc::Rc;
@@ -18,9 +18,28 @@ pub struct ChangedBy {
 }
 
 impl Core {
-    /// Attributes of an inode.
-    pub fn getattr(&self, inode: InodeId, done: Done<Stat>) {
-        self.attrs.getattr(inode, done);
+    /// Attributes of an inode, with the size that a dead writer has given it.
+    pub fn getattr(self: &Rc<Self>, inode: InodeId, done: Done<Stat>) {
+        let core = Rc::clone(self);
+        let then = move |stat: Result<Stat, Errno>| {
+            if stat.is_err() || !core.attrs.is_unsized(inode) {
+                return done(stat);
+            }
+            operation::start(&core, done, async move |core| {
+                core.recover_size(inode).await;
+                completion(|done| core.attrs.getattr(inode, done)).await
+            });
+        };
+        self.attrs.getattr(inode, Box::new(then));
+    }
+
+    /// Opens and closes a file whose last writer has died, which recovers its size (F8). Returns true if it has.
+    pub async fn recover_size(self: &Rc<Self>, inode: InodeId) -> bool {
+        if !self.attrs.is_unsized(inode) {
+            return false;
+        }
+        let opened = completion(|done| self.open(inode, libc::O_RDONLY, done)).await;
+        opened.map(|opened| self.release(opened.handle)).is_ok()
     }
 
     /// Drops the cached attributes of a file after a change that did not name its inode.

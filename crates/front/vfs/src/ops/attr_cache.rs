@@ -75,8 +75,17 @@ impl AttrCache {
                 ttl = Duration::ZERO;
             }
         }
+        if self.is_unsized(attr.inode) {
+            // The kernel then asks for the attributes by themselves, which recovers the size.
+            ttl = Duration::ZERO;
+        }
         self.note_sent(&attr);
         Stat { attr, ttl }
+    }
+
+    /// True for a file whose size an open would recover (F8).
+    pub fn is_unsized(&self, inode: InodeId) -> bool {
+        self.context.backend.is_unsized(inode) && !self.files.get(inode).is_some_and(|file| file.is_held())
     }
 
     fn note_sent(&self, attr: &Attr) {

@@ -32,7 +32,7 @@ use cairn_env_real::runtime;
 use cairn_export::Cluster;
 use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
-use cairn_stdx::FixedMap;
+use cairn_stdx::{FixedMap, FixedSet};
 use cairn_types::{ClientId, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
@@ -73,6 +73,8 @@ struct Shared {
     /// The level that batches may use. Only an asynchronous mount has use for a higher one, and asks for it.
     level: Cell<Level>,
     names: RefCell<names::KernelNames>,
+    /// The files that were last described as [`cairn_wire::mds::small_files::Content::Unsized`].
+    unsized_files: RefCell<FixedSet<InodeId>>,
     /// Calls that wait until the packs are indexed. `None` afterwards.
     early_calls: RefCell<Option<Vec<Later>>>,
     cache: RefCell<Cache>,
@@ -108,6 +110,7 @@ impl SmallFiles {
             options,
             level: Cell::new(Level::OLDEST_PEER),
             names: RefCell::default(),
+            unsized_files: RefCell::default(),
             updating: RefCell::default(),
             ctime_overrides: RefCell::default(),
             early_calls: RefCell::new(Some(Vec::new())),
@@ -238,6 +241,10 @@ impl Backend for SmallFiles {
 
     fn commit(&self, inode: InodeId, what: Commit, done: Done<()>) {
         queue::commit(&self.0, inode, what, done);
+    }
+
+    fn is_unsized(&self, inode: InodeId) -> bool {
+        self.0.unsized_files.borrow().contains(&inode)
     }
 
     fn defers_closes(&self) -> bool {

@@ -42,7 +42,7 @@ async fn without_lease(shared: &Rc<Shared>, inode: InodeId) -> Option<Rc<dyn Vol
     }
     let content = queries::node(shared, inode)?.1.content;
     let (pointer, data) = match content {
-        small_files::Content::Leased => return None,
+        small_files::Content::Leased | small_files::Content::Unsized => return None,
         small_files::Content::Empty => (None, Buf::default()),
         small_files::Content::Packed(pointer) => (Some(pointer), shared.reader.read(inode, pointer).await.ok()?),
     };

@@ -5,12 +5,14 @@ use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
 use cairn_metrics::Counter;
 use cairn_types::InodeId;
-use cairn_wire::mds::small_files::{Description, Node, Question};
+use cairn_wire::mds::small_files::{Content, Description, Node, Question};
 use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
 /// Entries that are fetched ahead at a time.
 const PREFETCH_PAGE: u32 = 512;
+/// The most files that are remembered as unsized. The next answer about one says it again.
+const UNSIZED_MAX: usize = 1 << 16;
 
 /// If a usable lease covers `inode`, returns the inode of that lease and the cached description.
 pub(super) fn node(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
@@ -111,8 +113,21 @@ pub(super) fn is_plain_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && name.len() <= cairn_wire::mds::NAME_MAX && !name.iter().any(is_forbidden)
 }
 
+fn note_unsized(shared: &Shared, node: &Node) {
+    let mut files = shared.unsized_files.borrow_mut();
+    if node.content != Content::Unsized {
+        files.remove(&node.attr.inode);
+        return;
+    }
+    if files.len() >= UNSIZED_MAX {
+        files.clear();
+    }
+    files.insert(node.attr.inode);
+}
+
 /// A directory that was listed may have deferred changes under its own lease.
 fn current(shared: &Shared, node: Node) -> Attr {
+    note_unsized(shared, &node);
     let is_deferred = shared.queue.borrow().changes(node.attr.inode);
     let mut cache = shared.cache.borrow_mut();
     cache.node_mut(node.attr.inode).filter(|_| is_deferred).map_or(node.attr, |cached| cached.attr.clone())

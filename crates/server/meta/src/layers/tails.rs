@@ -8,6 +8,7 @@ use super::reply;
 use crate::command::Answer;
 use crate::handlers::LayerHandler;
 use crate::storage::keys;
+use crate::storage::record::Inode;
 use crate::tx::Tx;
 use crate::{layers, since};
 use cairn_stdx::planted;
@@ -58,4 +59,11 @@ fn is_inherited(tx: &Tx, file: VolumeId) -> bool {
 
 pub(super) fn has_appends(tx: &Tx, file: VolumeId) -> Answer {
     reply(LayerReply::HasAppends(file_inode(tx, file)?.lease.remains && !is_inherited(tx, file)))
+}
+
+/// True for a file that nobody writes, and whose last writer may have added more than its size says.
+pub(crate) fn is_unsized(tx: &Tx, file: VolumeId, inode: &Inode, head: &Inode) -> bool {
+    // The flag of a head moves to its file only with the next lease.
+    let has_appends = if inode.lease.remains { !is_inherited(tx, file) } else { head.lease.remains };
+    has_appends && head.chunks > 0 && head.lease.exclusive.is_none() && tx.level() >= since::UNSIZED_FILES
 }

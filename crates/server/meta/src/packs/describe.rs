@@ -66,16 +66,21 @@ fn node(tx: &Tx, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
     // A writer that has died may have stored data before it reported any size.
     let has_no_data = inode.size == 0 && !(inode.lease.remains && inode.chunks > 0);
     let is_empty = || has_no_data && inode.lease.is_free() && !files::is_layered_file(tx, id, inode);
-    let content = match (inode.kind == InodeKind::File).then(|| pointer(tx, id)) {
-        Some(Some(pointer)) => Content::Packed(pointer),
-        Some(None) if is_empty() => Content::Empty,
-        _ => Content::Leased,
+    let file = VolumeId::of_inode(id);
+    let (content, is_covered) = match (inode.kind == InodeKind::File).then(|| pointer(tx, id)) {
+        None => (Content::Leased, true),
+        Some(Some(pointer)) => (Content::Packed(pointer), true),
+        Some(None) if is_empty() => (Content::Empty, true),
+        Some(None) => {
+            let head = layers::head(tx, file).map(|(_, head)| layers::data_inode(tx, sessions, head.data));
+            let head = head.as_ref().unwrap_or(inode);
+            if layers::tails::is_unsized(tx, file, inode, head) {
+                (Content::Unsized, false)
+            } else {
+                (Content::Leased, inode.lease.exclusive.or(head.lease.exclusive).is_none())
+            }
+        }
     };
-    let head = || {
-        layers::head(tx, VolumeId::of_inode(id))
-            .and_then(|(_, head)| layers::data_inode(tx, sessions, head.data).lease.exclusive)
-    };
-    let is_covered = content != Content::Leased || inode.lease.exclusive.or_else(head).is_none();
     // The flag keeps clients from deferring the removal of a root of snapshots or of a project, which would fail.
     let has_xattrs = inode.xattr_bytes > 0
         || tx.snapshots.has_snapshots(id)
