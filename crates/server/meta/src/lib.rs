@@ -66,4 +66,5 @@ pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
 pub use storage::{record, schema, tiers, versioned};
 pub use userkv::KV_KEY_MAX;
+pub use volume::kinds::BLOCK_VOLUME_EPOCH;
 pub use volume::minimum::MinimumCheck;

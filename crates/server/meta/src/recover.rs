@@ -37,6 +37,7 @@ use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence,
 use crate::storage::tiers::Tiers;
 use crate::tx::Tx;
 use crate::volume::chunks::{self, chunks_end};
+use crate::volume::kinds::{Kind, kind_of};
 use cairn_stdx::{ColdSort, planted};
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
@@ -448,7 +449,12 @@ impl Recovery<'_> {
         self.clear(keys::CHUNK);
         let mut places: BTreeMap<Place, Claims<'_>> = old.keys().map(|place| (*place, Claims::new())).collect();
         let given = listings.iter().zip(servers).filter_map(|(listing, cs)| Some((listing, (*cs)?)));
-        for (listing, cs) in given.clone() {
+        let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
+        for (listing, cs) in given {
+            for (volume, epoch) in &listing.epochs {
+                let highest = epochs.entry(*volume).or_default();
+                *highest = (*highest).max(*epoch);
+            }
             for copy in &listing.copies {
                 let claims = places.entry((copy.volume, copy.index)).or_default();
                 claims.entry(copy.chunk).or_default().push((cs, copy));
@@ -460,7 +466,7 @@ impl Recovery<'_> {
         self.drop_forged_headers(&mut places);
         self.admit_headers(&places);
         self.drop_stray_headers(&mut places);
-        self.make_nameless_volumes(&places);
+        self.make_nameless_volumes(&places, &epochs);
         self.drop_invalid_replicas(&mut places);
         for ((volume, index), claims) in &places {
             let inode = self.inodes.get(&InodeId(volume.0));
@@ -471,13 +477,6 @@ impl Recovery<'_> {
         }
         self.note_emptied_files();
         self.gather_groups(&places);
-        let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
-        for (listing, _) in given {
-            for (volume, epoch) in &listing.epochs {
-                let highest = epochs.entry(*volume).or_default();
-                *highest = (*highest).max(*epoch);
-            }
-        }
         for (id, inode) in self.inodes.iter_mut().filter(|(_, inode)| inode.has_content()) {
             let seen = epochs.get(&VolumeId::of_inode(*id)).copied().unwrap_or_default();
             inode.lease.epoch = Epoch(inode.lease.epoch.max(seen).0.saturating_add(EPOCH_MARGIN));
@@ -514,7 +513,7 @@ impl Recovery<'_> {
     }
 
     /// Creates an inode for each unknown volume that has chunks.
-    fn make_nameless_volumes(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
+    fn make_nameless_volumes(&mut self, places: &BTreeMap<Place, Claims<'_>>, epochs: &BTreeMap<VolumeId, Epoch>) {
         let mut volumes: BTreeMap<VolumeId, Vec<(&u64, &Claims<'_>)>> = BTreeMap::new();
         for ((volume, index), claims) in places {
             let id = InodeId(volume.0);
@@ -550,7 +549,11 @@ impl Recovery<'_> {
                 self.inodes.insert(InodeId(volume.0), inode);
                 continue;
             }
-            let block = self.options.all_block_volumes || self.options.block_volumes.contains(&volume);
+            // Without a backup, the operator chooses for all, because no service will take its volumes back.
+            let is_block = epochs.get(&volume).is_some_and(|epoch| kind_of(*epoch) != Kind::Unknown);
+            let block = (is_block && self.report.from_backup)
+                || self.options.all_block_volumes
+                || self.options.block_volumes.contains(&volume);
             let kind = if block { InodeKind::Volume } else { InodeKind::File };
             let mut inode = Inode::new(kind, 0o600, 0, 0, policy, self.options.wall_ns);
             let mapped = |claims: &Claims<'_>| {

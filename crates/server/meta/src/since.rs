@@ -73,3 +73,9 @@ pub const CLAIMS: Level = Level(7);
 pub const INHERITED_TAILS: Level = Level(7);
 /// A directory with snapshots may be below another.
 pub const NESTED_ROOTS: Level = Level(7);
+/// The first epoch of a block volume tells its kind.
+pub const KINDS_IN_EPOCHS: Level = Level(7);
+/// A limited host says which snapshots it reads.
+pub const SNAPSHOT_READERS: Level = Level(7);
+/// The description of a file says that its size is yet to be recovered.
+pub const UNSIZED_FILES: Level = Level(7);

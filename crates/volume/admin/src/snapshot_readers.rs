@@ -44,15 +44,12 @@ impl Reader {
     #[boxed]
     pub async fn begin(local: &Local, snapshots: &[Snapshot]) -> Self {
         let mut reader = Self { store: keys::store(local), keys: Vec::new() };
-        // The metadata servers refuse these records from a limited host.
-        if local.client.trust().is_limited() {
-            return reader;
-        }
         let id = cairn_records::new_id();
         reader.keys.extend(snapshots.iter().map(|snapshot| snapshot.prefix() + &id));
         let batch = reader.keys.iter().fold(Batch::new(), |batch, key| batch.put_ephemeral(key, &Mark {}));
         if let Err(error) = reader.store.commit(batch).await {
             tracing::warn!("a policy may delete the snapshot while it is read: {error}");
+            reader.keys.retain(|_| error.is_unavailable());
         }
         reader
     }

@@ -90,7 +90,9 @@ impl Targets {
             match node.content {
                 _ if entry.kind == InodeKind::Directory => self.add_directory(meta, entry.inode),
                 Content::Packed(pointer) => self.add_chain(meta, pointer.pack),
-                Content::Leased | Content::Empty => self.add_chain(meta, VolumeId::of_inode(entry.inode)),
+                Content::Leased | Content::Empty | Content::Unsized => {
+                    self.add_chain(meta, VolumeId::of_inode(entry.inode))
+                }
             }
         }
     }

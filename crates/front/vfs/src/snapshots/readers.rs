@@ -62,9 +62,7 @@ fn publish(core: &Rc<Core>) {
     if (is_current && !readers.is_doubtful.get()) || readers.is_publishing.get() {
         return;
     }
-    // The metadata servers refuse this record from a limited host.
-    let is_limited = core.backend.local_client().is_some_and(|client| client.trust().is_limited());
-    let Some(store) = core.backend.store().filter(|_| !is_limited) else { return readers.is_doubtful.set(false) };
+    let Some(store) = core.backend.store() else { return readers.is_doubtful.set(false) };
     let key = format!("{MOUNTS}{:016x}", core.context.id);
     let batch =
         if reads.snapshots.is_empty() { Batch::new().delete(key) } else { Batch::new().put_ephemeral(key, &reads) };
@@ -72,7 +70,7 @@ fn publish(core: &Rc<Core>) {
     readers.is_publishing.set(true);
     let snapshots = Rc::clone(&core.snapshots);
     runtime::spawn(async move {
-        snapshots.readers.is_doubtful.set(store.commit(batch).await.is_err());
+        snapshots.readers.is_doubtful.set(store.commit(batch).await.is_err_and(|error| error.is_unavailable()));
         snapshots.readers.is_publishing.set(false);
     });
 }

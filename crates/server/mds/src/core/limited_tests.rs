@@ -102,6 +102,10 @@ fn acquire(data: VolumeId) -> MdsRequest {
     MdsRequest::Layer(LayerRequest::Acquire { data, mode: LeaseMode::Exclusive })
 }
 
+fn volume_epoch(grant: u64) -> Epoch {
+    Epoch(cairn_meta::BLOCK_VOLUME_EPOCH.0 + grant)
+}
+
 fn volume_of(reply: MdsReply) -> VolumeId {
     let MdsReply::Volume(info) = reply else { panic!("{reply:?}") };
     info.volume
@@ -129,7 +133,7 @@ impl Site {
         site.project(ProjectRequest::Add { hosts: vec![host(KEY, KeyState::Joined)] });
         let volume = volume_of(site.by_admin(create(SECRET, VolumeSource::Empty(SIZE), SECRET)));
         site.foreign = volume;
-        let epoch = Epoch(1);
+        let epoch = volume_epoch(1);
         site.by_admin(acquire(volume));
         site.by_admin(MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![1] });
         let cut = site.begin_cut(SECRET);
@@ -347,10 +351,10 @@ fn each_right_allows_more_and_taking_one_away_ends_passes_and_leases() {
     assert!(matches!(site.by_client(acquire(volume)), Err(MdsError::Refused(_))));
     site.grant("own", Some(Right::Use));
     assert!(matches!(site.by_client(resize(2 * SIZE)), Err(MdsError::Refused(_))));
-    let epoch = Epoch(1);
+    let epoch = volume_epoch(1);
     assert_eq!(site.pass(Claim::Lease { volume, epoch }), None);
     site.by_client(acquire(volume)).unwrap();
-    assert_eq!(site.pass(Claim::Lease { volume, epoch: Epoch(2) }), None);
+    assert_eq!(site.pass(Claim::Lease { volume, epoch: volume_epoch(2) }), None);
     let pass = site.pass(Claim::Lease { volume, epoch }).unwrap();
     assert!(site.rules().is_genuine(KEY, &pass) && pass.generation >= site.rules().floor_of(KEY));
 
@@ -383,7 +387,7 @@ fn each_right_allows_more_and_taking_one_away_ends_passes_and_leases() {
 #[test]
 fn a_clone_keeps_its_ancestors_and_nothing_else_of_its_origin() {
     let mut site = Site::new();
-    let ancestor = Claim::Frozen { volume: site.foreign, epoch: Epoch(2) };
+    let ancestor = Claim::Frozen { volume: site.foreign, epoch: volume_epoch(2) };
     let head = Claim::Frozen { volume: site.chain().layers[0].data, epoch: Epoch(1) };
     let clone = create("clone", VolumeSource::Clone(site.snapshot), "own");
     assert!(matches!(site.by_client(clone.clone()), Err(MdsError::NotFound(_))));
@@ -393,7 +397,7 @@ fn a_clone_keeps_its_ancestors_and_nothing_else_of_its_origin() {
     assert!(site.pass(ancestor).is_some());
     assert_eq!(site.pass(head), None);
     assert_eq!(
-        site.pass(Claim::Frozen { volume: site.foreign, epoch: Epoch(3) }),
+        site.pass(Claim::Frozen { volume: site.foreign, epoch: volume_epoch(3) }),
         None,
         "a merge writes in that epoch"
     );
@@ -449,6 +453,24 @@ fn a_host_claims_only_its_own_volumes_and_only_under_its_own_name() {
     for (volume, name, is_allowed) in [(own, name.as_str(), true), (own, "other", false), (foreign, &name, false)] {
         let key = format!("claims/{volume}/{name}/a");
         assert_eq!(site.by_client(put(&key, "{}", false)).is_ok(), is_allowed, "{key}");
+    }
+}
+
+#[test]
+fn a_host_keeps_only_its_own_snapshots_from_their_policies() {
+    let mut site = Site::new();
+    let key = format!("snapshot-readers/layer-{}/a", site.snapshot.0);
+    assert!(site.by_client(put(&key, "{}", true)).is_err());
+    site.grant(SECRET, Some(Right::Read));
+    for (key, data, is_ephemeral, is_allowed) in [
+        (key.as_str(), "{}", false, false),
+        (&key, "{}", true, true),
+        ("snapshot-readers/directory-999999/a", "{}", true, false),
+        ("snapshot-readers/mounts/a", r#"{"snapshots":[999999]}"#, true, false),
+        ("snapshot-readers/mounts/a", r#"{"snapshots":7}"#, true, false),
+        ("snapshot-readers/mounts/a", r#"{"snapshots":[]}"#, true, true),
+    ] {
+        assert_eq!(site.by_client(put(key, data, is_ephemeral)).is_ok(), is_allowed, "{key} {data}");
     }
 }
 

@@ -3,6 +3,7 @@
 mod csi;
 mod files;
 mod protection;
+mod readers;
 mod shapes;
 
 pub(super) use csi::check_unpublished;
@@ -101,6 +102,7 @@ const RULES: &[Rule] = &[
     ("encryption/loaded/", Subject::KeyId, Some((Read, Shape::Loaded))),
     (AUDIT, Subject::Writer, Some((Read, Shape::Intent))),
     ("served/", Subject::Writer, Some((Read, Shape::Served))),
+    (readers::PREFIX, Subject::Writer, Some((Read, Shape::Ephemeral))),
     (IMAGES, Subject::Writer, Some((Read, Shape::Transfer))),
     ("encryption/deleted/", Subject::Hidden, None),
     ("encryption/imported/", Subject::Hidden, None),
@@ -303,6 +305,9 @@ fn check_answer(caller: &Caller<'_>, write: &Write) -> Result<(), MdsError> {
 fn fits_its_kind(caller: &Caller<'_>, write: &Write) -> bool {
     match Record::of(write.key()) {
         Some(record @ Record { subject: Subject::File(kind), .. }) => kind.allows_write(caller, &record, write),
+        Some(Record { key, rest, .. }) if key.starts_with(readers::PREFIX) => {
+            readers::allows_write(caller, rest, write)
+        }
         // No sweep would delete it.
         Some(Record { subject: Subject::Writer, key, .. }) if key.ends_with("/running") => {
             !matches!(write, Write::Put { ephemeral: false, .. })

@@ -76,7 +76,7 @@ pub struct Options {
     pub block_volumes: BTreeSet<VolumeId>,
     /// All volumes of unknown kind become block volumes.
     pub all_block_volumes: bool,
-    /// The sizes in bytes of the volumes of [`Report::unknown_sizes`], by name or id.
+    /// The sizes in bytes of block volumes without layers, by name or id; see [`Report::unknown_sizes`].
     pub sizes: BTreeMap<String, u64>,
     /// Servers that were removed from the cluster: that they were not given is no loss.
     pub removed: BTreeSet<CsId>,
@@ -110,9 +110,9 @@ pub enum RecoverError {
         "{one} and {other} both claim to be {cs}, and it is unknown which is newer; give only the one that served last"
     )]
     TwoStores { cs: CsId, one: String, other: String },
-    #[error("`{0}` names no block volume whose size is unknown")]
+    #[error("`{0}` names no block volume without snapshots")]
     SizeNotAsked(String),
-    #[error("the size of volume {name} is a multiple of 4 KiB from {min} bytes on, where its data ends, up to 1 PiB")]
+    #[error("the size of volume {name} is a multiple of 4 KiB from {min} bytes on, which it has already, up to 1 PiB")]
     BadSize { name: String, min: u64 },
     /// The backup is of another cluster.
     #[error("the backup belongs to cluster {backup}, the chunk servers to {servers}")]

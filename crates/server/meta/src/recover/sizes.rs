@@ -1,22 +1,23 @@
 //! The sizes of block volumes. Only the metadata and the headers of layers record them, and not the chunks.
 
 use super::{RecoverError, Recovery};
-use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
+use crate::volume::kinds::{Kind, kind_of};
+use cairn_types::{BLOCK_SIZE_U64, VolumeId};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use std::collections::BTreeSet;
 
 impl Recovery<'_> {
-    /// Gives the volumes of unknown size that which the operator has named, and reports the others.
+    /// Gives volumes the sizes that the operator has named, and reports those that evidently need one.
     pub(super) fn settle_sizes(&mut self) -> Result<(), RecoverError> {
         let nameless: BTreeSet<VolumeId> = self.report.nameless.iter().map(|it| it.volume).collect();
         let changed: BTreeSet<VolumeId> = self.grown.keys().chain(&nameless).copied().collect();
         let mut given = self.options.sizes.clone();
-        for volume in changed.into_iter().filter(|volume| !self.heads.contains_key(volume)) {
-            let inode = self.inodes.get_mut(&InodeId(volume.0));
-            let Some(inode) = inode.filter(|inode| inode.kind == InodeKind::Volume && !inode.is_hidden()) else {
+        for (id, inode) in &mut self.inodes {
+            let volume = VolumeId::of_inode(*id);
+            if inode.kind != InodeKind::Volume || inode.is_hidden() || self.heads.contains_key(&volume) {
                 continue;
-            };
+            }
             let name = String::from_utf8_lossy(&inode.text).into_owned();
             match given.remove(&name).or_else(|| given.remove(&volume.0.to_string())) {
                 Some(size)
@@ -26,6 +27,7 @@ impl Recovery<'_> {
                     inode.size = size;
                 }
                 Some(_) => return Err(RecoverError::BadSize { name, min: inode.size }),
+                None if !changed.contains(&volume) || kind_of(inode.lease.epoch) == Kind::Service => {}
                 None => {
                     if nameless.contains(&volume) {
                         inode.size = inode.size.max(1).next_multiple_of(inode.policy.chunk_size());

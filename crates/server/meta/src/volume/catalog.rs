@@ -209,6 +209,9 @@ impl VolumeHandler<'_> {
         self.tx.globals.volumes += 1;
         let mut inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, now);
         inode.size = size;
+        if self.tx.level() >= crate::since::KINDS_IN_EPOCHS {
+            inode.lease.epoch = super::kinds::first_epoch(&name);
+        }
         inode.text = name.into_bytes();
         self.tx.put_inode(InodeId(volume.0), &inode);
         self.tx.put_record(&keys::bytes(keys::NAME, &inode.text), &volume);

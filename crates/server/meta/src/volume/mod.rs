@@ -5,6 +5,7 @@ pub(crate) mod chunks;
 pub(crate) mod continuity;
 pub(crate) mod details;
 pub(crate) mod exclusion;
+pub(crate) mod kinds;
 pub(crate) mod leases;
 pub(crate) mod locks;
 pub(crate) mod minimum;

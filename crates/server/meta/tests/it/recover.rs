@@ -860,6 +860,9 @@ fn a_new_or_grown_block_volume_gets_the_size_that_is_named_or_is_reported() {
     assert_eq!(report.unknown_sizes, [(volume, "recovered-17".to_owned(), report.nameless[0].size)]);
     let backup = state(&mut world);
     assert!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.is_empty());
+    let (mut larger, _) = must(&sized("17", 1 << 40), &servers, Some(backup.clone()));
+    let refusal = recover(&sized("17", 1 << 39), &servers, Some(state(&mut larger))).err();
+    assert_eq!(refusal, Some(RecoverError::BadSize { name: "recovered-17".to_owned(), min: 1 << 40 }));
 
     servers[0].copies.push(copy(1 << 40, volume, 1, 1));
     assert_eq!(must(&options(), &servers, Some(backup.clone())).1.unknown_sizes.len(), 1);
@@ -872,6 +875,27 @@ fn a_new_or_grown_block_volume_gets_the_size_that_is_named_or_is_reported() {
     let refusal = |options| recover(&options, &servers, Some(backup.clone())).err();
     assert!(matches!(refusal(sized("17", 4096)), Some(RecoverError::BadSize { .. })));
     assert!(matches!(refusal(sized("18", 1 << 40)), Some(RecoverError::SizeNotAsked(_))));
+}
+
+#[test]
+fn block_volumes_that_the_backup_lacks_are_told_from_files() {
+    let mut world = World::new();
+    let backup = state(&mut world);
+    let client = world.session();
+    let mut servers = [listing(CsId(1025))];
+    let mut volumes = Vec::new();
+    for (number, name) in [(1, "disk"), (2, ".cairn-segment")] {
+        let volume = world.volume(client, name, VolumeOptions::default()).volume;
+        servers[0].epochs.push((volume, world.acquire(client, volume, LeaseMode::Exclusive).unwrap().epoch));
+        servers[0].copies.push(copy(number, volume, 0, 1));
+        volumes.push(volume);
+    }
+    servers[0].epochs.push((VolumeId(99), Epoch(1_000_000)));
+    servers[0].copies.push(copy(3, VolumeId(99), 0, 1));
+    let (world, report) = must(&options(), &servers, Some(backup));
+    world.meta.check();
+    assert_eq!(Vec::from_iter(report.nameless.iter().map(|it| it.block_volume)), [true, true, false]);
+    assert_eq!(Vec::from_iter(report.unknown_sizes.iter().map(|it| it.0)), volumes[..1]);
 }
 
 #[test]

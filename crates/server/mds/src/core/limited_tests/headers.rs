@@ -154,7 +154,7 @@ fn a_layer_that_was_freed_under_its_holder_goes_with_the_right_on_its_volume() {
     site.grant(SECRET, Some(Right::Use));
     let (cut, header) = hold_next_head(&mut site);
     site.by_client(MdsRequest::Layer(LayerRequest::CutEnd { cut: cut.cut })).unwrap();
-    site.by_client(MdsRequest::LeaseRelease { leases: vec![(header.volume, Epoch(1))] }).unwrap();
+    site.by_client(MdsRequest::LeaseRelease { leases: vec![(header.volume, volume_epoch(1))] }).unwrap();
     let claim = Claim::Lease { volume: cut.next, epoch: Epoch(1) };
     assert!(site.pass(claim).is_some());
     site.grant("own", None);
