@@ -7,6 +7,7 @@ It needs etcd, etcdctl, node, lp_solve and fio. The method is in docs/performanc
 import argparse
 import contextlib
 import json
+import math
 import os
 import socket
 import statistics
@@ -141,8 +142,8 @@ class Vitastor:
         # fio's own figure leaves out its start, and is a percentage of the job's time in milliseconds.
         client = (job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] / 1000
         own = job["read" if "read" in direction else "write"]
-        # fio times a flush by itself. Adding its tail would overstate that of the pair, so it is left out.
-        tails = own["lat_ns"]["percentile"]
+        # fio times a write and its flush apart, so it has no tail for the pair.
+        tails = defaultdict(lambda: math.nan) if "--fsync=1" in options else own["lat_ns"]["percentile"]
         cpu_us = (servers + client) * 1e6 / own["total_ios"]
         return Run(own["iops"], cpu_us, tails["99.000000"] / 1000, tails["99.900000"] / 1000)
 

@@ -77,6 +77,8 @@ impl Bench<'_> {
     fn compare(&mut self, scripts: &[Script], input: &str, baseline: &str, sides: &[Side; 2]) -> Result<()> {
         for script in scripts.iter().filter(|script| is_installed(script.program)) {
             let [ours, theirs] = sides.each_ref().map(|side| {
+                // Otherwise the baseline's own sync would also write the inputs back.
+                self.time("sync -f .", side)?;
                 let seconds = self.time(script.timed, side)?;
                 self.time(script.check, side).map(|_| seconds)
             });

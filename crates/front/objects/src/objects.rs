@@ -11,6 +11,7 @@ use bytes::Bytes;
 use cairn_env::Buf;
 use cairn_types::Level;
 use cairn_wire::mds::ask;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -30,6 +31,8 @@ pub(crate) struct Shared {
     /// None for a guest.
     defaults: Option<NewStore>,
     is_created: OnceCell<()>,
+    /// Set once the cluster has reached [`RENEW_LEVEL`]. A level never falls.
+    renews: AtomicBool,
     /// As last read. A shard says when it is out of date.
     map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
@@ -84,6 +87,7 @@ impl Objects {
             gateway,
             defaults,
             is_created,
+            renews: AtomicBool::new(false),
             map,
             sending,
             in_use: InUse::default(),
@@ -276,7 +280,10 @@ impl Objects {
 
     /// False during an upgrade, while a shard's gateway may not know [`Objects::renew`].
     pub async fn can_renew(&self) -> Result<bool, Error> {
-        Ok(self.catalog().handle().ask(ask::Levels).await?.cluster >= RENEW_LEVEL)
+        if !self.0.renews.load(Relaxed) && self.catalog().handle().ask(ask::Levels).await?.cluster >= RENEW_LEVEL {
+            self.0.renews.store(true, Relaxed);
+        }
+        Ok(self.0.renews.load(Relaxed))
     }
 
     /// As [`Objects::put`] with the body of the null version, which it replaces. That must be the latest.

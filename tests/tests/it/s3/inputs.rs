@@ -87,6 +87,11 @@ fn uploads(writer: &S3, reader: &S3) {
     writer.send("POST", &target, &[("x-amz-checksum-type", "FULL_OBJECT")], &parts).fails(400, "BadDigest");
     writer.send("POST", &target, &[], parts).ok();
     assert_eq!(reader.get("/inputs/parts").header(CLASS.0), CLASS.1);
+    let itself = [("x-amz-copy-source", "/inputs/parts"), ("x-amz-metadata-directive", "REPLACE")];
+    let kept = writer.send("PUT", "/inputs/parts", &itself, "").ok();
+    assert!(kept.all("ChecksumCRC32")[0].ends_with("-1"));
+    let whole = writer.send("PUT", "/inputs/parts", &[itself[0], ("x-amz-checksum-algorithm", "CRC32")], "").ok();
+    assert_eq!([whole.all("ChecksumType"), whole.all("ChecksumCRC32")], [["FULL_OBJECT"], [CRC.1]]);
 
     let (target, parts) = upload(&[]);
     writer.send("POST", &target, &[CRC], parts).ok();

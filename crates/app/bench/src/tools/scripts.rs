@@ -20,8 +20,8 @@ pub const VOLUMES: [Script; 6] = [
     Script {
         name: "qemu-img map",
         program: "qemu-img",
-        timed: r#"qemu-img map -f raw --output=json "$URL""#,
-        check: "",
+        timed: r#"qemu-img map -f raw --output=json "$URL" > map"#,
+        check: r#"grep -q '"data": true' map; grep -q '"data": false' map; rm map"#,
     },
     Script {
         name: "qemu-img convert from a volume",
@@ -44,7 +44,7 @@ const DISCARD: &str = r#"step=$((SIZE < 1 << 30 ? SIZE : 1 << 30))
     seq -f "discard %.0f $step" 0 $step $((SIZE - step)) | qemu-io -f raw -d unmap -t writeback "$URL""#;
 const IS_EMPTY: &str = r#"truncate -s "$SIZE" empty; qemu-img compare -f raw -F raw empty "$URL"; rm empty"#;
 
-/// `$DIR` is an empty directory, and `$TREE` the input.
+/// `$DIR` is an empty directory, and `$TREE` the input. A mount needs no `sync`, because its `close` is durable.
 pub const FILES: [Script; 7] = [
     Script {
         name: "cp -a into a directory",
@@ -78,7 +78,12 @@ pub const FILES: [Script; 7] = [
         check: r#"git -C "$DIR/cp" fsck --no-progress"#,
     },
     Script { name: "git status", program: "git", timed: r#"git -C "$DIR/cp" status"#, check: "" },
-    Script { name: "rm -r", program: "rm", timed: r#"rm -rf "$DIR"/*; sync -f "$DIR""#, check: "" },
+    Script {
+        name: "rm -r",
+        program: "rm",
+        timed: r#"rm -rf "$DIR"/*; sync -f "$DIR""#,
+        check: r#"test -z "$(ls "$DIR")""#,
+    },
 ];
 
 /// `s3:` is the service, and `$TREE` the input.
@@ -101,5 +106,10 @@ pub const OBJECTS: [Script; 4] = [
         timed: r#"rclone -q touch -R -t 2020-02-15T00:00:00 "s3:tools/$TREE""#,
         check: r#"test "$(rclone -q lsf -R --files-only --format t "s3:tools/$TREE" | cut -c-7 | sort -u)" = 2020-02"#,
     },
-    Script { name: "rclone delete", program: "rclone", timed: r#"rclone -q delete "s3:tools/$TREE""#, check: "" },
+    Script {
+        name: "rclone delete",
+        program: "rclone",
+        timed: r#"rclone -q delete "s3:tools/$TREE""#,
+        check: r#"test -z "$(rclone -q lsf -R --files-only s3:tools)""#,
+    },
 ];

@@ -6,7 +6,7 @@ use super::source::{Source, admit};
 use super::write::{announce, commit, conclude, condition};
 use crate::attributes::{self, REDIRECT, modified};
 use crate::call::Call;
-use crate::digests::{self, with_checksum};
+use crate::digests::{self, checksum_field};
 use crate::encryption;
 use crate::error::{Failure, Result};
 use crate::keepalive::SILENCE_MAX;
@@ -92,6 +92,8 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
         return Err(fail!(InvalidRequest, "a copy of an object onto itself must change its metadata or encryption"));
     }
     let old_algorithm = old.checksum.as_ref().map(|it| it.algorithm);
+    // Naming the algorithm asks for a checksum of the whole body.
+    let recomputes = algorithm.is_some() && old.checksum.as_ref().is_some_and(|it| it.is_composite);
     let algorithm = algorithm.or(old_algorithm);
     let is_null = bucket.versioning != Versioning::Enabled;
     // A change of the metadata must not bring the old body back over a write that came in between.
@@ -99,6 +101,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let replaces_source = is_onto_itself && is_null && old.is_null;
     if replaces_source
         && algorithm == old_algorithm
+        && !recomputes
         && has_same_key(&old.attributes, &attributes)?
         && call.objects.can_renew().await?
     {
@@ -135,11 +138,14 @@ fn has_same_key(old: &Attributes, new: &Attributes) -> Result<bool> {
 }
 
 fn output(object: Object) -> CopyObjectOutput {
-    let result = CopyObjectResult {
+    let mut result = CopyObjectResult {
         e_tag: etag(&object.etag),
         checksum_type: digests::type_of(&object),
         last_modified: modified(object.modified_ms),
         ..Default::default()
     };
-    CopyObjectOutput { copy_object_result: Some(with_checksum!(result, object.checksum)), ..Default::default() }
+    if let Some(checksum) = &object.checksum {
+        *checksum_field!(result, checksum.algorithm) = Some(digests::text(checksum, object.parts));
+    }
+    CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }
 }

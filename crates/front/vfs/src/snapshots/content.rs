@@ -14,7 +14,7 @@ use crate::ops::range::find;
 use crate::sharing::FORWARD;
 use crate::{Errno, completion, spawn_operation};
 use cairn_env::Buf;
-use cairn_env::block::{BlockReply, Extent};
+use cairn_env::block::{BlockReply, Extent, Lookahead};
 use cairn_env_real::runtime;
 use cairn_export::Error;
 use cairn_types::{ClientId, InodeId};
@@ -82,12 +82,14 @@ pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller:
     let size = file.size();
     spawn_operation(core, done, async move |core: Rc<Core>| {
         let mut offset = start;
+        let lookahead = Lookahead::default();
         while offset < size {
             if offset > start && core.waits.is_abandoned_by(caller) {
                 return Err(Errno::EINTR);
             }
-            let listed = run(&core, inode, Query::Extents { offset, len: size - offset }).await?;
+            let listed = run(&core, inode, Query::Extents { offset, len: lookahead.limit(size - offset) }).await?;
             let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+            lookahead.note(&extents);
             if let Some(found) = find(&extents, offset, data).filter(|found| *found < size) {
                 return Ok(found);
             }

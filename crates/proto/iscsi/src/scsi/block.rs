@@ -71,7 +71,7 @@ pub struct LbaStatus {
 impl LbaStatus {
     /// The operation whose result [`LbaStatus::answer`] takes.
     pub fn operation(&self, lookahead: &Lookahead) -> BlockOp {
-        let len = if self.runs_max() == 1 { lookahead.limit(self.len) } else { self.len };
+        let len = self.len.min(lookahead.limit(self.len).saturating_mul(self.runs_max() as u64));
         BlockOp::Extents { offset: self.offset, len }
     }
 

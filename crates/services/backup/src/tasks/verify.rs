@@ -9,6 +9,7 @@ use cairn_admin::Local;
 use cairn_admin::backup_jobs::BackupJob;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Damaged objects that the error names. The agent's log has all.
 const NAMED_MAX: usize = 10;
@@ -54,21 +55,23 @@ async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) 
     let read = async |found: Result<(u64, Vec<Part>)>| {
         let (segment, parts) = match found {
             Ok(found) => found,
-            Err(error) => return (None, vec![Err(error)]),
+            Err(error) => return (None, vec![(None, Err(error))]),
         };
         let mut sizes = Vec::new();
         for part in parts {
-            sizes.push(
-                objects.data(segment, part).await.map(|runs| runs.iter().map(|it| it.1.len() as u64).sum::<u64>()),
-            );
+            let runs = objects.data(segment, part).await;
+            sizes.push((Some(part.object), runs.map(|runs| runs.iter().map(|it| it.1.len() as u64).sum::<u64>())));
         }
         (Some((segment + 1) * SEGMENT_SIZE), sizes)
     };
     let segments = tree::segments(objects, &root, checkpoint.offset);
     let mut checked = Box::pin(segments.map(&read).buffered(REQUESTS_MAX));
+    // Several segments can share an object.
+    let mut reported = BTreeSet::new();
     while let Some((end, sizes)) = checked.next().await {
-        for size in sizes {
+        for (object, size) in sizes {
             match size {
+                Err(Error::Damaged(_)) if object.is_some_and(|object| !reported.insert(object)) => {}
                 Err(Error::Damaged(why)) => {
                     tracing::warn!("backup {backup}: {why}");
                     checkpoint.damaged += 1;
