@@ -58,6 +58,20 @@ fn check_configuration(cluster: &Cluster, target: &Path) {
     assert_eq!(json(cluster, "s3 user show leaver"), user);
 }
 
+fn back_up_new_metadata(cluster: &Cluster, s3: &S3) {
+    let body = S3::sample_parts().concat();
+    s3.put("/plain", "").ok();
+    s3.put("/plain/large", body.clone()).ok();
+    back_up(cluster, "--bucket plain");
+    let copy = [("x-amz-copy-source", "/plain/large"), ("x-amz-metadata-directive", "REPLACE"), ("x-amz-meta-a", "b")];
+    s3.send("PUT", "/plain/large", &copy, "").ok();
+    let second = back_up(cluster, "--bucket plain");
+    assert!(second.1 < 16 * KIB, "{second:?}");
+    done(cluster, "backup restore bucket/plain --name touched");
+    let restored = s3.get("/touched/large");
+    assert!(restored.header("x-amz-meta-a") == "b" && restored.body == body);
+}
+
 #[test]
 fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
     let (mut cluster, dir) = with_directory();
@@ -93,4 +107,5 @@ fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
     done(&cluster, &format!("backup delete {}", second.0));
     assert_eq!(Vec::from_iter(files(&dir).into_keys()), [dir.join("cairn-backups.json")]);
     check_configuration(&cluster, &dir);
+    back_up_new_metadata(&cluster, &s3);
 }

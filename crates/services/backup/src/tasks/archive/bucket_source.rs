@@ -39,6 +39,12 @@ fn has_same_body(one: &Object, other: &Object) -> bool {
     (one.sequence, one.body, one.size) == (other.sequence, other.body, other.size)
 }
 
+/// The version that has taken over the body of `old`, as after a copy onto itself.
+fn renewal(listed: &BTreeMap<Vec<u8>, Object>, key: &str, old: &Object) -> Option<Object> {
+    let mut newer = listed.range(version_key(key, u64::MAX)..version_key(key, old.sequence)).map(|(_, it)| it);
+    newer.find(|it| old.size > 0 && it.is_null && (it.body, it.size) == (old.body, old.size)).cloned()
+}
+
 impl BucketSource {
     fn failed(&self, key: &str, error: cairn_objects::Error) -> Error {
         of_store(error, &format!("object {key:?} of bucket {}", self.bucket.name))
@@ -118,7 +124,12 @@ impl BucketSource {
             match listed.get(&position).filter(|now| has_same_body(now, &stored.object)).map(|now| now.revision) {
                 Some(revision) if revision == stored.object.revision => drop(listed.remove(&position)),
                 Some(_) => revised.push(self.revise(key, stored, value.content)),
-                None => changes.push((position, None)),
+                None => {
+                    if let Some(object) = renewal(listed, &key, &stored.object) {
+                        revised.push(self.revise(key, Version { object, ..stored }, value.content));
+                    }
+                    changes.push((position, None));
+                }
             }
         }
         let revised: Vec<RowChange> = stream::iter(revised).buffered(QUESTIONS_MAX).try_collect().await?;
