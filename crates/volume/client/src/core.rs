@@ -7,6 +7,7 @@ mod forwarding_stalls;
 pub(crate) mod hand_over;
 mod idle_leases;
 mod network;
+mod shutdown;
 
 use crate::close_report::Left;
 use crate::config::{CoreConfig, OpenError, RELEASE_BATCH, SizeRule};
@@ -31,6 +32,7 @@ use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{HeardLog, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
 use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEvent, Now, Process};
 use network::NetworkReports;
+use shutdown::Closing;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -45,10 +47,6 @@ const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// leader restarts that time.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
 const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
-/// A shutdown is aborted after this long without progress, because an operator or a service manager waits for it.
-const SHUTDOWN_STALL_MAX: Duration = Duration::from_secs(5);
-/// The time limit of a shutdown, even one that makes progress.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(10);
 /// Bounds the cost of checking invariants in a client that has many files open.
 const CHECKED_VOLUMES_MAX: usize = 8;
 /// A timer this late means that this process was not running.
@@ -155,15 +153,6 @@ pub struct ClientCore {
     shutdown: Option<Closing>,
     stopped: bool,
     left: Left,
-}
-
-/// A shutdown under way.
-struct Closing {
-    done: Box<dyn FnOnce()>,
-    /// When it ends whatever happens.
-    until: Instant,
-    /// The volumes, unflushed writes and unflushed bytes that remained at the last check.
-    remaining_work: (usize, u64, u64),
 }
 
 impl ClientCore {
@@ -597,85 +586,6 @@ impl ClientCore {
     pub fn set_size(&mut self, now: Now, handle: VolumeHandle, size: u64, out: &mut Effects) {
         self.with_volume(now, out, handle.0, |volume, ctx| volume.set_size(ctx, size));
         self.settle(now, out);
-    }
-
-    /// Closes everything: flushes, settles, gives leases back, ends the session. What cannot be reached within ten
-    /// seconds is left as it is; the next holder reconciles it.
-    pub fn shutdown(&mut self, now: Now, done: Box<dyn FnOnce()>, out: &mut Effects) {
-        self.shutdown = Some(Closing { done, until: now.mono + SHUTDOWN_MAX, remaining_work: self.remaining_work() });
-        self.timers.after(now.mono, SHUTDOWN_STALL_MAX, Timer::Shutdown);
-        for key in self.volumes.keys() {
-            self.with_volume(now, out, key, |volume, ctx| {
-                volume.handles.close_all();
-                volume.handles.request_release();
-                if volume.lease.is_open() {
-                    volume.close(ctx, Box::new(|| ()));
-                } else if !volume.lease.is_releasing() {
-                    volume.abort_opening(ctx);
-                }
-            });
-        }
-        self.settle(now, out);
-    }
-
-    fn is_shutting_down(&self) -> bool {
-        self.stopped || self.shutdown.is_some()
-    }
-
-    /// The number of volumes, of unflushed writes and of unflushed bytes.
-    fn remaining_work(&self) -> (usize, u64, u64) {
-        let unflushed = self.volumes.iter().map(|(_, volume)| volume.left().0);
-        let (count, bytes) = unflushed.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-        (self.volumes.len(), count, bytes)
-    }
-
-    /// Aborts the shutdown unless it has made progress since the last check.
-    fn on_shutdown_timer(&mut self, now: Now, out: &mut Effects) {
-        let remaining_work = self.remaining_work();
-        let Some(closing) = &mut self.shutdown else { return };
-        if remaining_work < std::mem::replace(&mut closing.remaining_work, remaining_work) && now.mono < closing.until {
-            let again = SHUTDOWN_STALL_MAX.min(closing.until.saturating_since(now.mono));
-            self.timers.after(now.mono, again, Timer::Shutdown);
-            return;
-        }
-        self.abort_shutdown(now, out);
-    }
-
-    /// Ends a shutdown now, and records the unfinished work.
-    fn abort_shutdown(&mut self, now: Now, out: &mut Effects) {
-        self.left = Left::of(self.volumes.iter().map(|(_, volume)| &**volume));
-        for key in self.volumes.keys() {
-            self.with_volume(now, out, key, |volume, ctx| volume.die(ctx, BlockError::Closed));
-        }
-        self.finish_shutdown(now, out);
-    }
-
-    /// Goes on with a shutdown, if there is one: the session is closed after the last volume.
-    fn continue_shutdown(&mut self, now: Now, out: &mut Effects) {
-        if self.stopped || self.shutdown.is_none() || !self.volumes.is_empty() {
-            return;
-        }
-        let (mut ctx, _) = self.ctx(now, out);
-        if !ctx.session.is_closing() {
-            ctx.session.close(&mut ctx.io);
-        }
-        if ctx.session.is_closed() {
-            self.finish_shutdown(now, out);
-        }
-    }
-
-    fn finish_shutdown(&mut self, now: Now, out: &mut Effects) {
-        let (mut ctx, _) = self.ctx(now, out);
-        ctx.session.hang_up(&mut ctx.io);
-        ctx.servers.hang_up(&mut ctx.io);
-        self.stop_probes(out);
-        self.stopped = true;
-        self.left.lost = self.unflushed_writes.volumes().collect();
-        self.left.revoked = self.session.revoked();
-        out.log.extend(self.left.lines());
-        if let Some(closing) = self.shutdown.take() {
-            self.done.push(Completion::Closed(closing.done));
-        }
     }
 
     // Events.

@@ -10,6 +10,9 @@ use crate::kernel::convert::{
 use crate::kernel::lock_bursts::LockBursts;
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::removal_reply;
+use crate::kernel::replies::{
+    GENERATION, add_with_attributes, attr_reply, empty_reply, entry_reply, id, send_entry, xattr_reply,
+};
 use crate::lock_holders::LockHolders;
 use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
@@ -34,7 +37,7 @@ use cairn_vfs::ops::name::{EntryName, NewNode};
 use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_vfs::ops::{space, unnamed};
-use cairn_vfs::snapshots::{is_in_snapshot, shown_attr, shown_number};
+use cairn_vfs::snapshots::{is_in_snapshot, shown_number};
 use cairn_wire::mds::{InodeKind, NAME_MAX, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
@@ -54,8 +57,6 @@ use std::time::SystemTime;
 const WRITE_SIZE_MAX: u32 = 1 << 20;
 /// Requests the kernel may have under way in the background: read-ahead, write-back, asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 256;
-/// Inode numbers are never reused. Only [`cairn_vfs::kernel::writeback`] hands out other generations.
-const GENERATION: Generation = Generation(0);
 /// From `linux/fuse.h`; `fuser` lacks it. Without it, the kernel does not pass sync(2) and syncfs(2) on.
 const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 /// Stands for the user or group of a request that names none, and has no rights.
@@ -81,13 +82,7 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     /// The kernel's side of mount `id`.
-    pub fn new(
-        id: u64,
-        runner: Arc<dyn Runner>,
-        log: Log,
-        options: &MountOptions,
-        mountpoint: &std::path::Path,
-    ) -> Self {
+    pub fn new(id: u64, runner: Arc<dyn Runner>, log: Log, options: &MountOptions, mountpoint: &Path) -> Self {
         let cluster = options.cluster.clone();
         let writeback = options.writeback;
         Self {
@@ -196,11 +191,6 @@ impl Kernel {
     }
 }
 
-/// The kernel calls its root 1, whichever directory that is.
-fn id(core: &Core, inode: INodeNo) -> InodeId {
-    if inode == INodeNo::ROOT { core.root.get() } else { InodeId(inode.0) }
-}
-
 fn caller_of(request: &Request) -> Caller {
     Caller::Thread(request.pid())
 }
@@ -215,69 +205,6 @@ fn new_file(mode: u32, Owner { uid, gid }: Owner) -> NewNode {
 
 fn bytes(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
-}
-
-fn empty_reply(reply: ReplyEmpty) -> Done<()> {
-    Box::new(move |result| match result {
-        Ok(()) => reply.ok(),
-        Err(errno) => reply.error(code(errno)),
-    })
-}
-
-fn send_entry(core: &Core, reply: ReplyEntry, parent: INodeNo, name: &[u8], stat: Stat, may_replace: bool) {
-    let entry = core.entry(stat, may_replace);
-    core.entry_sent(&entry);
-    let names = core.name_ttl(id(core, parent), name, Some((entry.stat.attr.inode, entry.stat.attr.kind)));
-    reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
-}
-
-/// The reply to a request that makes a name.
-fn entry_reply(core: &Rc<Core>, reply: ReplyEntry, parent: INodeNo, name: &[u8]) -> Done<Stat> {
-    let core = Rc::clone(core);
-    let name = name.to_vec();
-    Box::new(move |result| match result {
-        Ok(stat) => send_entry(&core, reply, parent, &name, stat, false),
-        Err(errno) => reply.error(code(errno)),
-    })
-}
-
-/// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
-fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
-    let inode = INodeNo(line.inode.0);
-    let name = OsStr::from_bytes(&line.name);
-    let ttl = core.name_ttl(parent, &line.name, Some((line.inode, line.kind)));
-    let Some(stat) = line.stat.clone() else {
-        // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
-        // the C library skips an entry with inode 0.
-        let attr = fuser::FileAttr { ino: inode, kind: file_type(line.kind), ..absent_attr() };
-        return reply.add(inode, line.position, name, &ttl, &attr, GENERATION);
-    };
-    let entry = core.entry(stat, true);
-    let ttl = ttl.min(entry.stat.ttl);
-    let attr = file_attr(&entry.stat.attr);
-    let is_full = reply.add(inode, line.position, name, &ttl, &attr, Generation(entry.generation));
-    if !is_full {
-        core.entry_sent(&entry);
-    }
-    is_full
-}
-
-fn attr_reply(core: &Rc<Core>, reply: ReplyAttr) -> Done<Stat> {
-    let core = Rc::clone(core);
-    Box::new(move |result| match result {
-        Ok(stat) => reply.attr(&stat.ttl, &file_attr(&shown_attr(&core, &stat.attr))),
-        Err(errno) => reply.error(code(errno)),
-    })
-}
-
-/// Extended attributes are asked for twice: for the size with room for nothing, then for the value.
-fn xattr_reply(reply: ReplyXattr, buffer_size: u32) -> Done<Vec<u8>> {
-    Box::new(move |result| match result {
-        Ok(value) if buffer_size == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > buffer_size as usize => reply.error(code(Errno::ERANGE)),
-        Ok(value) => reply.data(&value),
-        Err(errno) => reply.error(code(errno)),
-    })
 }
 
 impl Filesystem for Kernel {

@@ -9,4 +9,5 @@ pub(crate) mod lock_bursts;
 pub(crate) mod lock_requests;
 pub(crate) mod readers;
 pub(crate) mod removed_dirs;
+mod replies;
 pub(crate) mod snapshot_entries;
