@@ -34,7 +34,7 @@ pub(crate) struct S3 {
 pub(crate) struct Reply {
     status: u16,
     headers: ureq::http::HeaderMap,
-    body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
 impl Reply {
@@ -42,7 +42,7 @@ impl Reply {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().expect("ASCII"))
     }
 
@@ -170,7 +170,7 @@ impl S3 {
     }
 
     #[track_caller]
-    fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>) -> Reply {
+    pub fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>) -> Reply {
         self.try_send(method, target, headers, body.as_ref()).expect("the gateway answers")
     }
 
@@ -180,7 +180,7 @@ impl S3 {
     }
 
     #[track_caller]
-    fn get(&self, target: &str) -> Reply {
+    pub fn get(&self, target: &str) -> Reply {
         self.send("GET", target, &[], "")
     }
 
