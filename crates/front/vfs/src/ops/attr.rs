@@ -3,7 +3,7 @@
 use crate::core::{Core, Done, Stat};
 use crate::kernel::credentials::Credentials;
 use crate::ops::setattr;
-use crate::{Errno, completion, operation};
+use crate::{Errno, completion, operation, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::SetAttr;
 use std::rc::Rc;
@@ -25,7 +25,7 @@ impl Core {
             if stat.is_err() || !core.attrs.is_unsized(inode) {
                 return done(stat);
             }
-            operation::start(&core, done, async move |core| {
+            spawn_operation(&core, done, async move |core: Rc<Core>| {
                 core.recover_size(inode).await;
                 completion(|done| core.attrs.getattr(inode, done)).await
             });
