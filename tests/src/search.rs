@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const BLOCK: usize = 4096;
+const PIECE: usize = 1 << 20;
 
 /// Whether `bytes` hold `text`.
 pub fn contains(bytes: &[u8], text: &[u8]) -> bool {
@@ -17,12 +18,12 @@ pub fn contains(bytes: &[u8], text: &[u8]) -> bool {
     !found.is_null()
 }
 
-/// Whether a file holds `text` within one 4 KiB block.
+/// Whether a file holds `text`, which is no longer than a block.
 pub fn file_contains(path: &Path, text: &[u8]) -> bool {
     let file = File::open(path).expect("open the file");
     // Most of a store is unwritten. Pages that were read ahead there would count as data.
     fadvise(&file, 0, None, Advice::Random).expect("turn off readahead");
-    let mut piece = vec![0; 1 << 20];
+    let mut piece = vec![0; PIECE];
     let mut offset = 0;
     loop {
         offset = match seek(&file, SeekFrom::Data(offset)) {
@@ -33,10 +34,16 @@ pub fn file_contains(path: &Path, text: &[u8]) -> bool {
         if count == 0 {
             return false;
         }
-        if piece[..count].chunks(BLOCK).any(|block| block != [0; BLOCK] && contains(block, text)) {
+        let piece = &piece[..count];
+        let begins_in = |start: usize| {
+            let reach = &piece[start..count.min(start + BLOCK + text.len())];
+            !reach.starts_with(&[0; BLOCK]) && contains(reach, text)
+        };
+        if (0..count).step_by(BLOCK).any(begins_in) {
             return true;
         }
-        offset += count as u64;
+        // The next piece repeats the last block, in which the text may begin.
+        offset += if count == PIECE { PIECE - BLOCK } else { count } as u64;
     }
 }
 

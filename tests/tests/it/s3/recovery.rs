@@ -84,7 +84,7 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
         names.map(str::to_owned).find(|name| name.starts_with("recovered-"))
     });
     ann.get(&format!("/{found}")).fails(403, "AccessDenied");
-    done(&cluster, &format!("s3 bucket set {found} --owner ann"));
+    done(&cluster, &format!("s3 bucket set-owner {found} ann"));
     assert!(ann.get(&format!("/{found}/late")).ok().text() == late);
     assert!(!done(&cluster, "volume list").contains("recovered"));
     ann.anonymous().get("/web").fails(403, "AccessDenied");

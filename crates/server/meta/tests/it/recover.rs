@@ -880,8 +880,11 @@ fn a_new_or_grown_block_volume_gets_the_size_that_is_named_or_is_reported() {
 #[test]
 fn block_volumes_that_the_backup_lacks_are_told_from_files() {
     let mut world = World::new();
-    let backup = state(&mut world);
     let client = world.session();
+    for level in 2..=cairn_meta::since::KINDS_IN_EPOCHS.0 {
+        world.call(client, MdsRequest::LevelRaise { level: cairn_types::Level(level) }).unwrap();
+    }
+    let backup = state(&mut world);
     let mut servers = [listing(CsId(1025))];
     let mut volumes = Vec::new();
     for (number, name) in [(1, "disk"), (2, ".cairn-segment")] {
@@ -890,6 +893,7 @@ fn block_volumes_that_the_backup_lacks_are_told_from_files() {
         servers[0].copies.push(copy(number, volume, 0, 1));
         volumes.push(volume);
     }
+    assert_eq!(servers[0].epochs[0].1.0, cairn_meta::BLOCK_VOLUME_EPOCH.0 + 1);
     servers[0].epochs.push((VolumeId(99), Epoch(1_000_000)));
     servers[0].copies.push(copy(3, VolumeId(99), 0, 1));
     let (world, report) = must(&options(), &servers, Some(backup));

@@ -1,6 +1,6 @@
 //! Stripe groups: placement, health, the guards of removals, and repair. The test plays the agent and the servers.
 
-use crate::support::{FIRST_EPOCH, SECOND, World};
+use crate::support::{SECOND, World};
 use cairn_meta::Command;
 use cairn_meta::since;
 use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
@@ -99,8 +99,8 @@ impl Cluster {
         self.layer(LayerRequest::CutBegin { members: vec![(volume, None)], marker: [7; 32] });
         let next = self.chain().cut.unwrap().next;
         self.layer(LayerRequest::Acquire { data: next, mode: LeaseMode::Exclusive });
-        self.layer(LayerRequest::CutReady { volume, next, epoch: FIRST_EPOCH });
-        let leases = vec![(volume, FIRST_EPOCH), (next, Epoch(1))];
+        self.layer(LayerRequest::CutReady { volume, next, epoch: Epoch(1) });
+        let leases = vec![(volume, Epoch(1)), (next, Epoch(1))];
         self.world.call(self.agent, MdsRequest::LeaseRelease { leases }).unwrap();
         self.chain().layers.remove(1)
     }
@@ -433,7 +433,7 @@ fn a_sealed_layer_cannot_be_opened_for_writing_and_goes_with_its_volume() {
         cluster.world.call(cluster.agent, acquire).unwrap_err();
         cluster.world.acquire(cluster.agent, data, LeaseMode::Exclusive).unwrap_err();
     }
-    let old_map = LayerRequest::Map { data: cluster.volume, epoch: FIRST_EPOCH, index: 0, limit: 1 };
+    let old_map = LayerRequest::Map { data: cluster.volume, epoch: Epoch(1), index: 0, limit: 1 };
     assert_eq!(cluster.layer(old_map), MdsReply::Layer(LayerReply::Map(None)), "the replaced root is not an empty one");
     cluster.world.call(cluster.agent, MdsRequest::VolumeDelete { volume: cluster.volume }).unwrap();
     cluster.run(2);

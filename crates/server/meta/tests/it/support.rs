@@ -250,6 +250,3 @@ pub fn posix<T: std::fmt::Debug>(result: Result<T, MdsError>) -> i32 {
         other => panic!("{other:?}"),
     }
 }
-
-/// The epoch of the first lease of a block volume.
-pub const FIRST_EPOCH: cairn_types::Epoch = cairn_types::Epoch(cairn_meta::BLOCK_VOLUME_EPOCH.0 + 1);
