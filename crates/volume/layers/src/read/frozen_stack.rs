@@ -4,16 +4,18 @@
 use super::cache::Cache;
 use super::view::Gathered;
 use super::{Cancel, FrozenLayer};
-use crate::blocks::{BlockSet, Blocks, Footprint, REGION};
+use crate::blocks::{self, BlockSet, Blocks, Footprint, REGION};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
-use cairn_wire::mds::layers::LayerInfo;
+use cairn_wire::mds::layers::{LayerInfo, LayerState};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use std::rc::Rc;
 
 /// Bytes of cached plans.
 const PLAN_BYTES_MAX: usize = 32 << 20;
+/// Bytes of cached sets of allocated blocks.
+const ALLOCATED_BYTES_MAX: usize = 1 << 20;
 /// Layers asked for their footprint at once.
 const FOOTPRINTS_IN_FLIGHT_MAX: usize = 128;
 
@@ -25,11 +27,13 @@ pub(crate) struct FrozenStack {
     /// Ordered from the newest layer to the oldest.
     layers: Vec<Rc<FrozenLayer>>,
     plans: Cache<Plan>,
+    /// By the first block of a region.
+    allocated: Cache<BlockSet>,
 }
 
 impl FrozenStack {
     pub(crate) fn empty() -> Rc<Self> {
-        Rc::new(Self { layers: Vec::new(), plans: Cache::new(0) })
+        Rc::new(Self { layers: Vec::new(), plans: Cache::new(0), allocated: Cache::new(0) })
     }
 
     /// The stack of `infos`, with whatever this one has cached of them.
@@ -47,7 +51,7 @@ impl FrozenStack {
             Some(old) => Rc::clone(old),
             None => Rc::new(FrozenLayer::new(cluster, info.clone(), chunk_size, cancel)),
         };
-        Rc::new(Self { layers: infos.iter().map(layer).collect(), plans: Cache::new(PLAN_BYTES_MAX) })
+        Rc::new(Self { layers: infos.iter().map(layer).collect(), plans: Cache::new(PLAN_BYTES_MAX), allocated: Cache::new(ALLOCATED_BYTES_MAX) })
     }
 
     pub(crate) fn layers(&self) -> impl Iterator<Item = &FrozenLayer> {
@@ -128,7 +132,28 @@ impl FrozenStack {
     }
 
     /// An upper bound of the blocks within one window that are not zeros.
+    ///
+    /// QEMU asks once for each extent, so small questions share the answer for their region.
     pub(crate) async fn allocated(&self, blocks: Blocks) -> Result<BlockSet, Error> {
+        let is_final = self.is_settled() && self.layers().all(|layer| layer.info.state == LayerState::Frozen);
+        if self.layers.is_empty() || !is_final || blocks.end - blocks.start > REGION {
+            return self.ask_allocated(blocks).await;
+        }
+        let mut allocated = BlockSet::new();
+        for part in blocks::split(blocks, REGION) {
+            let base = part.start / REGION * REGION;
+            let load = async || {
+                let set = self.ask_allocated(base..base + REGION).await?;
+                let cost = 128 + 2 * set.len() * size_of::<Blocks>();
+                Ok((set, cost))
+            };
+            let region = self.allocated.get(base, load).await?;
+            allocated.extend(region.overlapping(&part).map(|run| run.start.max(part.start)..run.end.min(part.end)));
+        }
+        Ok(allocated)
+    }
+
+    async fn ask_allocated(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let footprints = futures::stream::iter(self.layers.iter().rev()).map(|layer| layer.footprint(blocks.clone()));
         footprints.buffered(8).try_fold(BlockSet::new(), async |below, footprint| Ok(footprint.over(below))).await
     }
