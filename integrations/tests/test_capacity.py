@@ -112,7 +112,7 @@ class CapacityTest(unittest.TestCase):
         print(f"{prefix}: read after {time.monotonic() - start:.0f} s", flush=True)
 
     def test_iscsi(self):
-        self.attach_all("lun", lambda client, name: exports.grant(client, name, INITIATOR, None), IscsiSession)
+        self.attach_all("lun", lambda client, it: exports.grant(client, it, INITIATOR, None, chap=False), IscsiSession)
 
     def test_nvme(self):
         self.attach_all("namespace", lambda client, name: subsystems.grant(client, name, HOST), NvmeController)

@@ -198,7 +198,7 @@ def services(site: Site) -> None:
     token = re.findall(r"token=([^\"&]+)", json.dumps(site.cairn("service login")))[0]
     for name, url, options, expected in [
         ("console", "https://{}/api/v1/volumes", ["-k", "-H", f"Authorization: Bearer {token}"], "pvc-block"),
-        ("s3", "http://{}/", signed, "ListAllMyBucketsResult"),
+        ("s3", "https://{}/", ["-k", *signed], "ListAllMyBucketsResult"),
     ]:
         selector = f"labelSelector=kubernetes.io/service-name%3Dcairn-{name}"
         (endpoints,) = site.plane.items(f"/apis/discovery.k8s.io/v1/namespaces/cairn/endpointslices?{selector}")

@@ -179,7 +179,9 @@ def services(site: Site, link: str) -> None:
     login = f"""-H 'content-type: application/json' -d '{{"token": "{token}"}}' {url}/api/v1/session"""
     assert '"admin"' in node[1].run(f"curl --silent --fail --cacert /etc/cairn/clusters/stor1/console.crt {login}")
     site.follow("services.md", "Placing services")
-    assert "AccessDenied" in node[3].run("curl -s --cacert /etc/cairn/clusters/stor1/s3.crt https://10.0.0.13:9000/")
+    node[3].run("cairn service certificates > ca.pem")
+    for address in ("10.0.0.11", "10.0.0.13"):
+        assert "AccessDenied" in node[3].run(f"curl -s --cacert ca.pem https://{address}:9000/")
     assert "does not apply" in node[1].run("cairn explain unsafe-setting")
     node[1].run("iscsi-ls iscsi://10.0.0.12")
     site.follow("services.md", "Removing a service")

@@ -210,8 +210,10 @@ def gateways(site: Site) -> None:
         follow(host, printed(host, words, rules["iscsi"]).replace("TARGET", "db"))
     follow(host, printed(host, "nvme stop", rules["nvme"]).replace("SUBSYSTEM", "db"))
     follow(host, printed(host, "alert forget", "gateway-down"))
-    start_by_hand(host, printed(host, "s3 serve", rules["s3"]).replace("ADDRESS", "10.0.0.14"))
-    succeeds(site.node[5], "another host reaches S3", "curl --silent http://10.0.0.14:9000/ | grep AccessDenied")
+    serve = printed(host, "s3 serve", rules["s3"]).replace("ADDRESS", "10.0.0.14")
+    files = "/etc/cairn/clusters/stor2/s3"
+    start_by_hand(host, serve.replace("CERTIFICATE", f"{files}.crt").replace("KEY", f"{files}.key"))
+    succeeds(site.node[5], "another host reaches S3", "curl -sk https://10.0.0.14:9000/ | grep AccessDenied")
     for rule in [*rules.values(), "gateway-down"]:
         ends(host, rule)
     host.run("systemctl stop by-hand && systemctl start cairn-agent@stor2")

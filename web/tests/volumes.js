@@ -126,9 +126,9 @@ const steps = {
     await dialog.getByRole("alert").getByText("Nothing is left behind").waitFor();
     assert.doesNotMatch(await shell("cairn iscsi list; cairn iscsi account-list"), /apart/);
 
-    await page.route("**/iscsi/accounts/apart", refuse);
+    await page.route("**/iscsi/targets/apart?*", refuse);
     await button(dialog, "Export").click();
-    const text = await dialog.getByRole("alert").getByText("The CHAP account apart is left").textContent();
+    const text = await dialog.getByRole("alert").getByText("The target apart is left").textContent();
     await shell(text.split("\n")[2]);
     await page.unrouteAll();
     await cancel(page);
@@ -155,7 +155,7 @@ const steps = {
     const shown = await finish(second, "group", "Commands for the initiator");
     const { nqn, running, namespaces } = await json("nvme list bulk-a");
     assert.deepEqual([running, namespaces[0].volume], [true, "bulk-a"]);
-    assert.match(shown, new RegExp(`nvme connect -t tcp -a 127.0.0.1 -s \\d+ -n ${nqn}\n`));
+    assert.match(shown, new RegExp(`nvme connect -t tcp -a 127.0.0.1 -s \\d+ -n ${nqn} --dhchap-secret DHHC-1:`));
   },
 
   async "the page of a volume names its client, its policies and its backups"() {

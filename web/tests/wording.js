@@ -1,4 +1,4 @@
-// Tests of the modules that write and read text: units, audit sentences and the commands for initiators.
+// Tests of the modules that write and read text: units and audit sentences.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -8,7 +8,6 @@ import { load } from "./load.js";
 const { auditSentence, deedsOf } = await load("lib/audit.ts");
 const { parseQuantity, quantity } = await load("lib/quantity.ts");
 const { timeZone, withLocalTimes } = await load("lib/format.ts");
-const { iscsiCommands, nvmeCommands, portalOf, usable } = await load("pages/exports/initiator.ts");
 const { runSteps } = await load("pages/exports/steps.ts");
 
 const openapi = execFileSync(process.env.CAIRN ?? "cairn", ["mgmt", "--print-openapi"], { maxBuffer: 2 ** 26 });
@@ -131,19 +130,6 @@ test("an audit event says what else a change has done", () => {
   const request = { kind: "http", origin: "", words: [], method: "DELETE", target: "/api/v1/sso", body: "" };
   const { text, outcome } = auditSentence({ ...request, outcome: "matched nothing" }, true, quantity, deeds);
   assert.deepEqual([text, outcome], ["Switched off single sign-on.", "It matched nothing"]);
-});
-
-test("an initiator is given addresses that it can reach", () => {
-  const portals = [
-    ["127.0.0.1:1", "a"],
-    ["0.0.0.0:2", "b"],
-    ["[fd00::1]:3", "c"],
-  ].map((it) => portalOf(...it));
-  assert.deepEqual(
-    iscsiCommands("iqn", usable(portals, false)).map((words) => words.at(-1)),
-    ["b:2", "[fd00::1]:3", "--login"],
-  );
-  assert.equal(nvmeCommands("nqn", usable(portals, true))[1].join(" "), "nvme connect -t tcp -a 127.0.0.1 -s 1 -n nqn");
 });
 
 test("a step whose answer was lost is named, and the steps before it are undone", async () => {

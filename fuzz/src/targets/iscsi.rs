@@ -9,8 +9,8 @@ use cairn_iscsi_proto::scsi::{
     self, AccessState, Action, Attentions, Command, Disk, Outcome, Presence, ReservationState, TargetView,
 };
 use cairn_iscsi_proto::{
-    Aborted, Account, Advertised, Budget, Credentials, Directory, Established, Event, Gate, Login, LoginError,
-    ManagementResponse, Secret, Session, Step, chap_response,
+    Aborted, Account, Advertised, Algorithm, Budget, Chap, Credentials, Directory, Established, Event, Gate, Login,
+    LoginError, ManagementResponse, Secret, Session, Step,
 };
 
 pub const TARGET: Target = Target {
@@ -35,8 +35,8 @@ const SECRET: &[u8] = b"twelve bytes";
 struct Server;
 
 impl Gate for Server {
-    fn admit(&self, _: &str, target: &str) -> Result<bool, LoginError> {
-        Ok(target == "chap")
+    fn admit(&self, _: &str, target: &str) -> Result<Chap, LoginError> {
+        Ok(if target == "chap" { Chap::Required } else { Chap::Optional })
     }
 
     fn account(&self, _: Option<&str>, user: &str) -> Option<Account> {
@@ -210,7 +210,7 @@ fn seeds() -> Seeds {
         0 => plain.encode(command(number, 0xc0, 255, cdb), &[]),
         size => plain.encode(command(number, 0xa0, size as u32, cdb), data),
     });
-    let proof: String = chap_response(0, SECRET, &[0; 16]).iter().map(|byte| format!("{byte:02x}")).collect();
+    let proof: String = Algorithm::Md5.response(0, SECRET, &[0; 16]).iter().map(|byte| format!("{byte:02x}")).collect();
     let chap = [
         login(0x81, "InitiatorName=i TargetName=chap AuthMethod=CHAP"),
         login(0x00, "CHAP_A=5"),

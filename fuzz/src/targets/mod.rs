@@ -29,6 +29,7 @@ mod metric_report;
 mod nbd;
 mod nfs;
 mod nvme;
+mod nvme_auth;
 mod pack_record;
 mod qcow2;
 mod raft_log;
@@ -62,6 +63,7 @@ pub static TARGETS: &[Target] = &[
     raft_message::TARGET,
     nbd::TARGET,
     nvme::TARGET,
+    nvme_auth::TARGET,
     iscsi::TARGET,
     nfs::TARGET,
     vhost_ring::TARGET,

@@ -171,7 +171,7 @@ class Datastore:
                 target = f"driver=nbd,server.type=unix,server.path={path},export={name}"
                 run(*command, "-f", image_format, file, target)
             return
-        export = exports.grant(self._client, name, FRONT_END_INITIATOR, self._site.chap_user)
+        export = exports.grant(self._client, name, FRONT_END_INITIATOR, self._site.chap_user, chap=False)
         target = f"driver=iscsi,transport=tcp,portal={export.portals[0]},target={export.iqn},lun={exports.LUN}"
         target += f",initiator-name={FRONT_END_INITIATOR}"
         if self._site.chap_user:

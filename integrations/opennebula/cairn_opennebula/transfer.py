@@ -236,7 +236,9 @@ class Transfer:
 
     def _grant(self, disk: Disk, *, exclusive: bool) -> exports.Export:
         initiator = _on_host(disk.host, "initiator").strip()
-        return exports.grant(self._client, disk.volume, initiator, self._site.chap_user, exclusive=exclusive)
+        # A host logs in with the account in its iscsid.conf, so it could not use a generated one.
+        user = self._site.chap_user
+        return exports.grant(self._client, disk.volume, initiator, user, exclusive=exclusive, chap=False)
 
     def _is_native(self, volume: str) -> bool:
         """A disk keeps its transport until it leaves all hosts, because a running machine may be using that."""

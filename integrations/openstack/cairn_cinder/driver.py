@@ -94,7 +94,7 @@ class CairnDriver(driver.VolumeDriver):
         with _reporting("check the configuration"):
             if self._uses_nvme and self.configuration.use_chap_auth:
                 raise CairnError(
-                    "invalid", "NVMe/TCP has no authentication; switch use_chap_auth off for this back end"
+                    "invalid", "os-brick has no NVMe/TCP secret; switch use_chap_auth off for this back end"
                 )
             accounts = pages(lambda cursor: list_iscsi_accounts.sync(client=self._client, cursor=cursor))
             known = {account.user for account in accounts}
@@ -347,6 +347,8 @@ class CairnDriver(driver.VolumeDriver):
         if self._chap_user:
             data.update(auth_method="CHAP", auth_username=self._chap_user)
             data.update(auth_password=self.configuration.chap_password)
+        elif account := exports.generated_account(self._client, _name(volume)):
+            data.update(auth_method="CHAP", auth_username=account[0], auth_password=account[1])
         return {"driver_volume_type": "iscsi", "data": data}
 
     @coordination.synchronized(VOLUME_LOCK)

@@ -16,6 +16,7 @@ from .generated.api.iscsi import (
     create_iscsi_lun,
     create_iscsi_target,
     delete_iscsi_target,
+    get_iscsi_initiator,
     get_iscsi_target,
     start_iscsi_target,
     stop_iscsi_target,
@@ -49,13 +50,24 @@ def initiators(client: Client, volume: str) -> list[str]:
     return []
 
 
-def grant(client: Client, volume: str, initiator: str, chap_user: str | None, *, exclusive: bool = False) -> Export:
-    """Lets an initiator use a volume. With `exclusive`, all other initiators lose access and are disconnected."""
+def generated_account(client: Client, volume: str) -> tuple[str, str] | None:
+    """The user and the secret of the CHAP account that was generated with a volume's target."""
+    logins = unwrap(get_iscsi_initiator.sync(volume, client=client)).logins
+    return next(((it.name, it.secret) for it in logins if it.name and it.secret), None)
+
+
+def grant(
+    client: Client, volume: str, initiator: str, chap_user: str | None, *, exclusive: bool = False, chap: bool = True
+) -> Export:
+    """Lets an initiator use a volume. With `exclusive`, all other initiators lose access and are disconnected.
+
+    Without `chap_user`, a new target gets an account of its own, unless `chap` is false.
+    """
     initiator = _checked(initiator)
     volume_id = volumes.get(client, volume).id
     users = [chap_user] if chap_user else []
     try:
-        new = NewIscsiTarget(name=volume, allow=[initiator], users=users)
+        new = NewIscsiTarget(name=volume, allow=[initiator], users=users, no_chap=not (chap or users))
         target, is_new = unwrap(create_iscsi_target.sync(client=client, body=new)), True
     except CairnError as error:
         if error.code != "exists":

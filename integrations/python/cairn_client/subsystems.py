@@ -37,10 +37,10 @@ def find(client: Client, volume: str) -> NvmeSubsystem | None:
 
 
 def grant(client: Client, volume: str, host_nqn: str) -> Export:
-    """Lets a host use a volume."""
+    """Lets a host use a volume. It needs no secret, because OpenStack's connector cannot give one."""
     volume_id, portals = volumes.get(client, volume).id, _portals(client)
     existing = find(client, volume)
-    new = NewNvmeSubsystem(name=volume, hosts=[host_nqn])
+    new = NewNvmeSubsystem(name=volume, hosts=[host_nqn], no_secret=True)
     subsystem = existing or unwrap(create_nvme_subsystem.sync(client=client, body=new))
     if any((it.id, it.volume_id) != (NAMESPACE, volume_id) for it in subsystem.namespaces):
         raise CairnError("refused", f"the NVMe subsystem {volume} has other namespaces than the volume of that name")

@@ -32,12 +32,15 @@ fn a_hardened_cluster_raises_nothing_and_its_backup_needs_the_password() {
     serve(&mut first, "var/hand/mds");
     let auth = format!("auth-node -b {addr}");
     typed(&later, &auth, PASSWORD).must_fail("the password is disabled", 4, "wrong password");
-    done(&first, "iscsi create -n open");
-    for line in ["iscsi start -t open", "nvme create open --start", "ha join --libvirt", "nbd serve any"] {
+    done(&first, "iscsi create -n open --no-chap");
+    for line in ["iscsi start -t open", "nvme create open --no-secret --start", "ha join --libvirt"] {
         typed(&first, line, "").must_fail(line, 1, "the cluster is hardened");
     }
+    for line in ["iscsi create -n safe", "iscsi start -t safe", "nvme create safe --start"] {
+        done(&first, line);
+    }
     done(&first, "node accept-unsafe nvme");
-    done(&first, "nvme create open --start");
+    done(&first, "nvme create open --no-secret --start");
     assert!(done(&first, "explain unsafe-setting").contains("does not apply"));
 
     done(&first, "node accept-unsafe nvme --undo");

@@ -76,7 +76,7 @@ fn show(cluster: &Cluster, name: &str) -> Value {
 
 /// Creates and starts a target whose LUN 1 is a new volume, and returns its IQN.
 fn export(cluster: &Cluster, name: &str, size: &str) -> String {
-    let iqn = iscsi(cluster, &format!("create -n {name}"));
+    let iqn = iscsi(cluster, &format!("create -n {name} --no-chap"));
     iscsi(cluster, &format!("lun-add -t {iqn} -l 1 -s {size}"));
     iscsi(cluster, &format!("start -t {name}"));
     iqn

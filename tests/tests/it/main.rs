@@ -65,6 +65,7 @@ mod overload;
 mod pair;
 mod panics;
 mod polling;
+mod ports;
 mod postgres;
 mod projects;
 mod quickstart;

@@ -29,7 +29,7 @@ fn cluster_without_gateways() -> Cluster {
 /// Creates the running subsystem `disks` with the volume `disk` as namespace 1, and returns its NQN.
 fn export(cluster: &Cluster, size: &str) -> String {
     run(cluster, &format!("volume create disk {size}"));
-    run(cluster, "nvme create disks --start");
+    run(cluster, "nvme create disks --no-secret --start");
     run(cluster, "nvme ns-add disks disk")["nqn"].as_str().expect("an NQN").to_owned()
 }
 

@@ -17,6 +17,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/base/erasure", &["snapshots::encoding"]),
     ("crates/base/metrics", &["compat::metrics", "metrics"]),
     ("crates/base/handover", &["hand_over"]),
+    ("crates/base/listen", &["api", "ports", "s3", "security"]),
     ("crates/base/reload", &["security"]),
     ("crates/base/stdx", &["simulator"]),
     ("crates/base/supervisor", &["attach", "bench", "csi", "hosts", "quickstart"]),

@@ -83,7 +83,7 @@ pub const ALL: &[Shard] = &[
     modules("interrupted", &["hosts::interrupted"]),
     modules("hosts", &["drives", "ha", "hosts", "lifecycle", "operations", "services"]),
     modules("management", &["alerts", "api", "console", "metrics", "sso"]),
-    modules("blocks", &["access", "images", "iscsi", "multipath", "nbd", "nvme", "resize"]),
+    modules("blocks", &["access", "images", "iscsi", "multipath", "nbd", "nvme", "ports", "resize"]),
     modules("backups", &["snapshots::backups"]),
     modules("snapshots", &["directory_snapshots", "snapshots"]),
     modules("files", &["file_calls", "file_layers", "fsx", "nfs", "postgres", "shared_files", "tools"]),

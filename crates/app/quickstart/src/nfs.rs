@@ -1,4 +1,4 @@
-//! The NFS server of a quickstart cluster. It exports the root to this machine.
+//! The NFS server of a quickstart cluster. It exports the root to the user who has started it.
 
 use super::children::Children;
 use super::layout::Layout;
@@ -8,7 +8,7 @@ use cairn_nfs::config::{self, NewExport};
 use cairn_service::Handle;
 
 /// Starts the server, and returns the environment variable that says where it is. Only a `fresh` cluster gets the
-/// export: it opens the files to every user of this machine.
+/// export, because its user may have deleted it since.
 pub fn start(
     layout: &Layout,
     context: &Context,

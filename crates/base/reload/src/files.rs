@@ -1,10 +1,13 @@
 //! From PEM files to the configuration of a TLS server.
 
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use crate::certificate::not_after;
+use crate::pem::{self, Unusable};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{RootCertStore, ServerConfig};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,10 +20,19 @@ pub enum TlsError {
         /// What was looked for.
         what: &'static str,
         path: PathBuf,
-        reason: String,
+        reason: Unusable,
     },
-    /// The certificate and the key do not match, or are of an unsupported kind.
-    #[error("use the certificate and key")]
+    #[error(
+        "the key in {0} is of an unsupported kind; use RSA with 2048 to 4096 bits, Ed25519, or the curve P-256 or P-384"
+    )]
+    KeyKind(PathBuf),
+    #[error("the chain in {0} is in the wrong order; put the server's own certificate first")]
+    Order(PathBuf),
+    #[error("the key in {key} does not belong to the certificate in {certificate}")]
+    Mismatch { certificate: PathBuf, key: PathBuf },
+    #[error("the first certificate in {0} is damaged, or not of X.509 version 3")]
+    Certificate(PathBuf, #[source] rustls::Error),
+    #[error("set up TLS with these files")]
     Config(#[from] rustls::Error),
     /// The authority for client certificates cannot be used.
     #[error("use the authority for client certificates")]
@@ -31,13 +43,17 @@ pub enum TlsError {
 #[derive(PartialEq)]
 struct Pem {
     path: PathBuf,
-    text: Result<String, String>,
+    text: Result<String, Unusable>,
 }
 
 impl Pem {
     fn read(path: &Path) -> Self {
         let text = cairn_types::text::read_file(path);
-        Self { path: path.to_owned(), text: text.map_err(|error| error.to_string()) }
+        let cause = |error: std::io::Error| match error.kind() {
+            ErrorKind::InvalidData => Unusable::Binary,
+            _ => Unusable::Unreadable(error.to_string()),
+        };
+        Self { path: path.to_owned(), text: text.map_err(cause) }
     }
 
     /// A pipe, such as that of a shell's process substitution, can be read only once.
@@ -48,16 +64,13 @@ impl Pem {
         }
     }
 
-    fn parse<T>(&self, what: &'static str, parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>) -> Result<T, TlsError> {
-        let parsed = self.text.clone().and_then(|text| parse(text.as_bytes()).map_err(|error| error.to_string()));
+    fn parse<T>(&self, what: &'static str, parse: fn(&str) -> Result<T, Unusable>) -> Result<T, TlsError> {
+        let parsed = self.text.clone().and_then(|text| parse(&text));
         parsed.map_err(|reason| TlsError::Read { what, path: self.path.clone(), reason })
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        self.parse("a certificate", |pem| {
-            CertificateDer::from_pem_slice(pem)?;
-            CertificateDer::pem_slice_iter(pem).collect()
-        })
+        self.parse("a certificate", pem::certificates)
     }
 }
 
@@ -92,8 +105,7 @@ impl Files {
         let chain = self.certificate.certificates()?;
         let expires = chain.iter().filter_map(|certificate| not_after(certificate)).min();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let private = self.key.parse("a private key", PrivateKeyDer::from_pem_slice)?;
-        let key = Arc::new(CertifiedKey::from_der(chain, private, &provider)?);
+        let key = Arc::new(self.certified_key(chain, &provider)?);
         let builder =
             ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
         let builder = match &self.client_authority {
@@ -108,16 +120,25 @@ impl Files {
         let config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&key))));
         Ok(Loaded { config: Arc::new(config), key, expires })
     }
-}
 
-/// The end of a certificate's validity: RFC 5280, section 4.1.
-fn not_after(certificate: &[u8]) -> Option<u64> {
-    let fields = |der: &[u8]| yasna::parse_der(der, |it| it.collect_sequence_of(|field| field.read_der())).ok();
-    let signed = fields(fields(certificate)?.first()?)?;
-    // Version 1 leaves out the first field, which has the tag [0].
-    let has_version = signed.first()?.first() == Some(&0xa0);
-    let end = fields(signed.get(3 + usize::from(has_version))?)?.pop()?;
-    let short = yasna::parse_der(&end, |it| it.read_utctime()).map(|time| time.datetime().unix_timestamp());
-    let long = |_| yasna::parse_der(&end, |it| it.read_generalized_time()).map(|time| time.datetime().unix_timestamp());
-    short.or_else(long).ok()?.try_into().ok()
+    fn certified_key(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        provider: &CryptoProvider,
+    ) -> Result<CertifiedKey, TlsError> {
+        let private = self.key.parse("a private key", pem::private_key)?;
+        let signer =
+            provider.key_provider.load_private_key(private).map_err(|_| TlsError::KeyKind(self.key.path.clone()))?;
+        let check =
+            |one: &CertificateDer<'static>| CertifiedKey::new(vec![one.clone()], Arc::clone(&signer)).keys_match();
+        let certificate = self.certificate.path.clone();
+        match check(&chain[0]) {
+            Ok(()) => Ok(CertifiedKey::new(chain, signer)),
+            Err(_) if chain.iter().any(|other| check(other).is_ok()) => Err(TlsError::Order(certificate)),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                Err(TlsError::Mismatch { certificate, key: self.key.path.clone() })
+            }
+            Err(error) => Err(TlsError::Certificate(certificate, error)),
+        }
+    }
 }

@@ -3,11 +3,15 @@
 //! Every listener that takes certificate files holds a [`ServerTls`]. One thread reads those files again at each SIGHUP
 //! and every few seconds. Files that cannot be used never replace a certificate, and no connection is closed.
 
+mod certificate;
 mod files;
+mod pem;
 mod tls;
 mod watcher;
 
+pub use certificate::subject_of;
 pub use files::TlsError;
+pub use pem::Unusable;
 pub use tls::{Certificate, ServerTls};
 pub use watcher::certificates_in_use;
 

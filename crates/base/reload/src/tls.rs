@@ -13,6 +13,8 @@ pub struct Certificate {
     pub path: PathBuf,
     /// The earliest end of a certificate in its chain, in seconds since 1970.
     pub expires: u64,
+    /// The last certificate of its chain as PEM, if that is self-signed.
+    pub root: Option<String>,
 }
 
 /// A certificate chain, its key and perhaps an authority for clients, kept up to date with their files.
@@ -47,7 +49,9 @@ impl ServerTls {
     }
 
     pub(crate) fn certificate(&self) -> Option<Certificate> {
-        Some(Certificate { path: self.path.clone(), expires: self.loaded().expires? })
+        let Loaded { key, expires, .. } = self.loaded();
+        let root = key.cert.last().and_then(|last| crate::certificate::root_pem(last));
+        Some(Certificate { path: self.path.clone(), expires: expires?, root })
     }
 
     /// Reads the files, and loads them if they have changed or an operator has asked for it.

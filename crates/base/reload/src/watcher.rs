@@ -54,7 +54,7 @@ fn warn_of_expiry(warned_day: &mut u64) {
     if std::mem::replace(warned_day, now / DAY_SECONDS) == now / DAY_SECONDS {
         return;
     }
-    for Certificate { path, expires } in certificates_in_use() {
+    for Certificate { path, expires, .. } in certificates_in_use() {
         match expires.saturating_sub(now) {
             0 => tracing::error!("the certificate {} has expired", path.display()),
             left @ ..=EXPIRY_WARNING_SECONDS => {

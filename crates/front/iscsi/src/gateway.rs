@@ -27,7 +27,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Commands in progress get this long to end when the gateway stops.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// Serves the cluster's targets on `listeners` until `stop` completes. Other gateways reach this one at `link_ip`.
+/// Where initiators connect.
+pub struct Listeners {
+    pub sockets: Vec<TcpListener>,
+    /// Who may use a target without CHAP from this host.
+    pub local_users: cairn_listen::LocalUsers,
+}
+
+/// Serves the cluster's targets until `stop` completes. Other gateways reach this one at `link_ip`.
 /// `on_ready` is called once the started targets are offered.
 ///
 /// # Errors
@@ -36,7 +43,7 @@ pub async fn serve(
     local: &Local,
     config: &ClientConfig,
     threads: &VolumeThreads,
-    listeners: Vec<TcpListener>,
+    Listeners { sockets: listeners, local_users }: Listeners,
     link_ip: IpAddr,
     on_ready: impl FnOnce(),
     stop: impl Future<Output = ()>,
@@ -49,7 +56,7 @@ pub async fn serve(
     let ports = move || {
         peers.ports().into_iter().map(|it| PortSpec { id: it.id, portals: it.portals, is_up: it.is_up }).collect()
     };
-    let server = Server::new(gateway.port(), ports, Limits::default());
+    let server = Server::new(gateway.port(), ports, Limits { local_users, ..Limits::default() });
     let (status, applied) = watch::channel(GatewayStatus::default());
     let mut follower = Follower {
         gateway: gateway.clone(),
@@ -225,6 +232,7 @@ impl Follower {
             portals: target.portals.clone(),
             allow: target.allow.clone(),
             accounts: target.users.as_ref().map(accounts),
+            requires_sha256: target.requires_sha256,
             insecure_allow_any: target.insecure_allow_any,
         };
         let luns = target.luns.iter().map(|lun| {

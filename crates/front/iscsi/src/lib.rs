@@ -15,7 +15,7 @@ mod gateway;
 mod report;
 pub mod server;
 
-pub use gateway::serve;
+pub use gateway::{Listeners, serve};
 
 /// The standard TCP port of iSCSI.
 pub const PORT_DEFAULT: u16 = 3260;

@@ -29,6 +29,7 @@ mod tls;
 mod transport;
 mod unix;
 
+pub use cairn_listen::LocalUsers;
 pub use exports::{Drained, ExportOptions, Exports, InsertError};
 pub use hand_over::{ConnectionState, DetachError, Detached};
 pub use notice::{Ending, Notice, Origin};

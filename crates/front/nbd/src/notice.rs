@@ -39,6 +39,8 @@ pub enum Notice {
         /// How many are allowed.
         connections_max: usize,
     },
+    /// A user of this host was turned away.
+    Stranger { peer: String, reason: cairn_listen::Stranger },
     /// A listener could not accept; it tries again shortly.
     Accept {
         /// What the system said.
@@ -95,6 +97,7 @@ impl fmt::Display for Notice {
             Notice::TooMany { peer, connections_max } => {
                 write!(f, "{peer} turned away: {connections_max} connections are open already")
             }
+            Notice::Stranger { peer, reason } => write!(f, "{peer} turned away: {reason}"),
             Notice::Accept { error } => write!(f, "accept failed: {error}"),
         }
     }

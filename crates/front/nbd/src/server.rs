@@ -8,6 +8,7 @@ use crate::local::LocalStream;
 use crate::notice::Notice;
 use crate::stream::Stream;
 use crate::tls::Tls;
+use cairn_listen::LocalUsers;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub struct ServerConfig {
     /// Certificate and key; none for a server without TLS.
     pub tls: Option<Tls>,
+    /// Who may connect over TCP from this host.
+    pub local_users: LocalUsers,
     /// Connections beyond this are turned away.
     pub connections_max: usize,
     /// A client that has not chosen an export by then is disconnected.
@@ -37,6 +40,7 @@ impl Default for ServerConfig {
     fn default() -> Self {
         Self {
             tls: None,
+            local_users: LocalUsers::default(),
             connections_max: 1024,
             handshake_timeout: Duration::from_secs(30),
             // Standard error may be a full disk: the server goes on without its line.
@@ -83,6 +87,14 @@ impl NbdServer {
     pub fn serve_tcp(&self, listener: TcpListener) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             while let Some(accepted) = self.unless_stopped(self.while_accepting(listener.accept())).await {
+                if let Ok((stream, peer)) = &accepted
+                    && let Err(reason) = self.0.config.local_users.check(stream)
+                {
+                    if !reason.has_left() {
+                        (self.0.config.notices)(&Notice::Stranger { peer: peer.to_string(), reason });
+                    }
+                    continue;
+                }
                 let admitted = accepted.and_then(|(stream, peer)| Ok((Stream::tcp(stream)?, peer.to_string())));
                 self.admit(admitted).await;
             }

@@ -8,6 +8,7 @@ use crate::replay::Replies;
 use crate::rpc::{self, Call, Failure, Outcome};
 use crate::{connection, location, mount, portmap, procedures, v4};
 use cairn_env_real::runtime;
+use cairn_listen::LocalUsers;
 use cairn_service::{Backoff, Duty, Error, Handle, Subscription};
 use cairn_stdx::checksum::crc32c;
 use cairn_types::NameRule;
@@ -233,7 +234,7 @@ impl Server {
     }
 
     /// Serves until the future is dropped, which closes all connections, or until the client is revoked.
-    pub fn run(&mut self, listeners: Vec<TcpListener>) -> LocalBoxFuture<'_, ()> {
+    pub fn run(&mut self, listeners: Vec<TcpListener>, local_users: LocalUsers) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             let mut tasks = tokio::task::JoinSet::new();
             let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -241,7 +242,7 @@ impl Server {
                 if let Some(address) = listener.local_addr().ok().filter(|bound| bound.port() == portmap::PORT) {
                     tasks.spawn_local(portmap::serve_udp(address, self.state.port));
                 }
-                tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
+                tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits), local_users));
             }
             let duty = Duty::new("nfs-exports", "cannot read the NFS exports", Backoff::fixed(4 * RETRY_PAUSE));
             let exports = async {
@@ -270,7 +271,7 @@ impl Server {
     }
 }
 
-async fn accept(state: Rc<State>, listener: TcpListener, permits: Arc<Semaphore>) {
+async fn accept(state: Rc<State>, listener: TcpListener, permits: Arc<Semaphore>, local_users: LocalUsers) {
     let mut connections = tokio::task::JoinSet::new();
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let (stream, client) = match listener.accept().await {
@@ -281,6 +282,11 @@ async fn accept(state: Rc<State>, listener: TcpListener, permits: Arc<Semaphore>
                 continue;
             }
         };
+        // A client states its own user id, so a local one could be any user.
+        if let Err(reason) = local_users.check(&stream) {
+            reason.log("NFS", client);
+            continue;
+        }
         while connections.try_join_next().is_some() {}
         let state = Rc::clone(&state);
         connections.spawn_local(async move {

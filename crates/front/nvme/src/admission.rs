@@ -3,11 +3,11 @@
 use crate::connection::Connection;
 use crate::controller::Controller;
 use crate::subsystem::Subsystem;
-use cairn_nvme_proto::{Connect, ConnectField, DISCOVERY_NQN, Reply, Request, Status};
+use cairn_nvme_proto::{Connect, ConnectField, DISCOVERY_NQN, Reply, Request, Status, auth};
 use std::rc::{Rc, Weak};
 
 /// The reply to a refused Connect, and the reason for the log.
-type Refusal = (Reply, &'static str);
+type Refusal = (Reply, String);
 
 /// Handles a command on a connection that has no queue yet.
 pub(crate) fn connect(connection: &Rc<Connection>, Request { ticket, command, data, .. }: Request) {
@@ -25,6 +25,11 @@ pub(crate) fn connect(connection: &Rc<Connection>, Request { ticket, command, da
             return;
         }
         match admit(&connection, &connect) {
+            Ok(controller) if controller.subsystem.has_secrets() => {
+                let reply = Reply::result(u64::from(controller.id) | auth::REQUIRED);
+                connection.require_authentication(controller, connect);
+                connection.complete(ticket, &reply);
+            }
             Ok(controller) => {
                 let reply = Reply::result(controller.id.into());
                 connection.join(controller, &connect);
@@ -50,34 +55,42 @@ fn has_old_operations(connection: &Connection, connect: &Connect) -> bool {
     connections.values().any(|old| old.is_draining() && old.queue().is_some_and(|queue| is_same(&queue.controller)))
 }
 
+fn refusal(reply: impl Into<Reply>, reason: &str) -> Refusal {
+    (reply.into(), reason.to_owned())
+}
+
 fn admit(connection: &Connection, connect: &Connect) -> Result<Rc<Controller>, Refusal> {
     let server = &connection.server;
     let subsystem = match connect.subsystem_nqn.as_str() {
         DISCOVERY_NQN => Some(Rc::clone(&server.discovery)),
         nqn => server.subsystems.borrow().get(nqn).cloned(),
     };
-    let subsystem = subsystem.ok_or((ConnectField::SubsystemNqn.into(), "there is no such subsystem"))?;
-    if !subsystem.access.borrow().admits(&connect.host_nqn, connection.is_loopback()) {
-        return Err((Status::CONNECT_INVALID_HOST.into(), "it is not an allowed host; see `cairn nvme host create`"));
-    }
+    let subsystem = subsystem.ok_or_else(|| refusal(ConnectField::SubsystemNqn, "there is no such subsystem"))?;
+    let access = subsystem.check_access(&connect.host_nqn, connection);
+    access.map_err(|reason| refusal(Status::CONNECT_INVALID_HOST, &reason))?;
     if connect.lacks_keep_alive() {
-        return Err((Status::KEEP_ALIVE_INVALID.into(), "it has no keep-alive timeout; connect with one"));
+        return Err(refusal(Status::KEEP_ALIVE_INVALID, "it has no keep-alive timeout; connect with one"));
     }
-    let busy = |reason| (Status::CONNECT_CONTROLLER_BUSY.into(), reason);
+    let busy = |reason| refusal(Status::CONNECT_CONTROLLER_BUSY, reason);
     if !subsystem.is_online.get() {
         return Err(busy("the subsystem is stopped or still starting"));
+    }
+    if subsystem.has_secrets() && subsystem.secrets_of(&connect.host_nqn).is_none() {
+        return Err(busy("its secret is not known here; see `cairn nvme set-secret`"));
     }
     if connect.queue_id != 0 {
         return controller_of(&subsystem, connect);
     }
-    let id = subsystem.allocate_controller_id(server.config.port).ok_or(busy("all controller ids are in use"))?;
-    if subsystem.nqn != DISCOVERY_NQN {
-        let host = &connect.host_nqn;
-        let peer = connection.peer;
-        let nqn = &subsystem.nqn;
-        tracing::info!("host {host} at {peer} is connected to {nqn} (controller {id})");
-    }
+    let id = subsystem.allocate_controller_id(server.config.port);
+    let id = id.ok_or_else(|| busy("all controller ids are in use"))?;
     Ok(Controller::new(Rc::clone(server), subsystem, id, connect))
+}
+
+/// Checks an admitted connection again, after its host has authenticated.
+pub(crate) fn may_still_join(connection: &Connection, controller: &Controller, connect: &Connect) -> bool {
+    let subsystem = &controller.subsystem;
+    let is_free = connect.queue_id == 0 || controller_of(subsystem, connect).is_ok();
+    is_free && !controller.has_ended.get() && subsystem.check_access(&connect.host_nqn, connection).is_ok()
 }
 
 fn controller_of(subsystem: &Subsystem, connect: &Connect) -> Result<Rc<Controller>, Refusal> {
@@ -85,15 +98,15 @@ fn controller_of(subsystem: &Subsystem, connect: &Connect) -> Result<Rc<Controll
     let controller = controller.filter(|it| it.host_nqn == connect.host_nqn && it.host_id == connect.host_id);
     // Without Do Not Retry: the controller may have ended while its host was still connecting queues.
     let unknown = Reply { status: Status::CONNECT_INVALID_PARAMETERS.retryable(), ..ConnectField::ControllerId.into() };
-    let controller = controller.ok_or((unknown, "it has no controller with that id"))?;
+    let controller = controller.ok_or_else(|| refusal(unknown, "it has no controller with that id"))?;
     let io_queues = controller.state.borrow().io_queues();
     let is_taken = controller.queues.borrow().get(&connect.queue_id).and_then(Weak::upgrade);
     if io_queues == 0 {
-        Err((Status::COMMAND_SEQUENCE_ERROR.into(), "the controller is not ready for I/O queues"))
+        Err(refusal(Status::COMMAND_SEQUENCE_ERROR, "the controller is not ready for I/O queues"))
     } else if connect.queue_id > io_queues {
-        Err((ConnectField::QueueId.into(), "the queue id is too high"))
+        Err(refusal(ConnectField::QueueId, "the queue id is too high"))
     } else if is_taken.is_some_and(|queue| !queue.has_ended()) {
-        Err((Status::COMMAND_SEQUENCE_ERROR.into(), "the queue is connected already"))
+        Err(refusal(Status::COMMAND_SEQUENCE_ERROR, "the queue is connected already"))
     } else {
         Ok(controller)
     }

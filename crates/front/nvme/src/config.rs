@@ -4,16 +4,19 @@
 //! `Refused` inside [`Error::Cluster`], or as [`cairn_service::Store`] does.
 
 mod record;
+mod secrets;
 
 pub(crate) use cairn_records::nvme::{SUBSYSTEMS as PREFIX, SubsystemRecord};
 pub(crate) use record::access_of;
+pub(crate) use secrets::all_secrets;
+pub use secrets::{NewSecret, instructions, set_secret};
 
 use crate::Access;
 use cairn_macros::boxed;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
 use cairn_records::hardening::{Hardening, UnsafeSetting};
-use cairn_records::nvme::NamespaceRecord;
+use cairn_records::nvme::{NamespaceRecord, SecretsRecord};
 use cairn_records::sectors;
 use cairn_service::operation;
 use cairn_service::{Batch, Error, Handle, Local, Store, Stored};
@@ -26,6 +29,8 @@ use utoipa::ToSchema;
 
 /// Most allowed hosts of a subsystem.
 const HOSTS_MAX: usize = 1024;
+/// How often a change starts over after a conflict with another one.
+const ATTEMPTS_MAX: usize = 64;
 /// Longest name that is not an NQN.
 const NAME_SIZE_MAX: usize = 63;
 
@@ -45,6 +50,8 @@ pub struct Subsystem {
     pub allow_any_host: bool,
     /// NQNs of the allowed hosts. Without any, only connections from a loopback address are accepted.
     pub hosts: Vec<String>,
+    /// Whether hosts must prove a secret with DH-HMAC-CHAP.
+    pub has_secret: bool,
     /// Its namespaces, by id.
     pub namespaces: Vec<Namespace>,
 }
@@ -94,6 +101,9 @@ pub struct NewSubsystem {
     /// Lets every host connect, from any address.
     #[serde(default)]
     pub allow_any_host: bool,
+    /// Hosts need no secret. By default, each gets a generated one.
+    #[serde(default)]
+    pub no_secret: bool,
     /// Starts it at once.
     #[serde(default)]
     pub running: bool,
@@ -110,6 +120,9 @@ pub struct SubsystemChange {
     pub allow_any_host: Option<bool>,
     /// Replaces the allowed hosts.
     pub hosts: Option<Vec<String>>,
+    /// Deletes its secrets, so that hosts need none.
+    #[serde(default)]
+    pub no_secret: bool,
 }
 
 /// A namespace to add.
@@ -141,6 +154,10 @@ fn invalid(text: String) -> Error {
 
 fn no_subsystem(name: &str) -> Error {
     MdsError::NotFound(format!("NVMe subsystem `{}`", name.escape_debug())).into()
+}
+
+fn no_host(name: &str, host: &str) -> Error {
+    MdsError::NotFound(format!("allowed host `{}` of NVMe subsystem `{name}`", host.escape_debug())).into()
 }
 
 fn no_namespace(name: &str, id: u32) -> Error {
@@ -197,12 +214,22 @@ async fn describe_namespace(handle: &Handle, record: NamespaceRecord) -> Result<
 }
 
 async fn describe(handle: &Handle, record: SubsystemRecord) -> Result<Subsystem, Error> {
-    let SubsystemRecord { name, nqn, serial, running, allow_any_host, hosts, namespaces: records, .. } = record;
+    let SubsystemRecord { name, nqn, serial, running, allow_any_host, hosts, namespaces: records, has_secret, .. } =
+        record;
     let mut namespaces = Vec::new();
     for record in records {
         namespaces.push(describe_namespace(handle, record).await?);
     }
-    Ok(Subsystem { name, nqn, serial, running, allow_any_host, hosts: hosts.into_iter().collect(), namespaces })
+    Ok(Subsystem {
+        name,
+        nqn,
+        serial,
+        running,
+        allow_any_host,
+        hosts: hosts.into_iter().collect(),
+        has_secret,
+        namespaces,
+    })
 }
 
 async fn find(handle: &Handle, name: &str) -> Result<Stored<SubsystemRecord>, Error> {
@@ -222,14 +249,33 @@ async fn edit(
     name: &str,
     mut change: impl FnMut(&mut SubsystemRecord) -> Result<(), Error>,
 ) -> Result<Subsystem, Error> {
-    let key = find(handle, name).await?.key;
-    let apply = |old: Option<SubsystemRecord>| {
-        let mut record = old.ok_or_else(|| no_subsystem(name))?;
-        change(&mut record)?;
-        check_access(&record).map(|()| Some(record))
-    };
-    let record = handle.store().update(&key, apply).await?;
-    describe(handle, record.ok_or_else(|| no_subsystem(name))?).await
+    edit_with_secrets(handle, name, |record, _| change(record)).await
+}
+
+async fn edit_with_secrets(
+    handle: &Handle,
+    name: &str,
+    mut change: impl FnMut(&mut SubsystemRecord, &mut SecretsRecord) -> Result<(), Error>,
+) -> Result<Subsystem, Error> {
+    let store = handle.store();
+    let mut attempts = 0;
+    loop {
+        let Stored { key, value: mut record, revision, .. } = find(handle, name).await?;
+        let had_secret = record.has_secret;
+        let mut known = secrets::read(&store, &record).await?;
+        change(&mut record, &mut known)?;
+        check_access(&record)?;
+        let mut batch = Batch::new().expect(&key, revision).put(key, &record);
+        if had_secret || record.has_secret {
+            batch = secrets::write(batch, &record, known);
+        }
+        attempts += 1;
+        match store.commit(batch).await {
+            Ok(_) => return describe(handle, record).await,
+            Err(Error::Conflict { .. }) if attempts < ATTEMPTS_MAX => {}
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 /// All subsystems, by name.
@@ -277,8 +323,11 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 #[boxed]
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
-    Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
     let mut record = new_subsystem(&new.name);
+    record.has_secret = !new.no_secret && secrets::are_enforced(handle).await?;
+    if !record.has_secret {
+        Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
+    }
     record.hosts = checked_hosts(&new.hosts)?;
     record.allow_any_host = new.allow_any_host;
     record.running = new.running;
@@ -291,7 +340,8 @@ pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Er
         Err(error) => return Err(error),
     }
     let key = format!("{PREFIX}{}", new.name);
-    match handle.store().commit(Batch::new().expect(&key, 0).put(key, &record)).await {
+    let batch = Batch::new().expect(&key, 0).put(key, &record);
+    match handle.store().commit(secrets::write(batch, &record, SecretsRecord::default())).await {
         Ok(_) => describe(handle, record).await,
         Err(Error::Conflict { .. }) => Err(exists()),
         Err(error) => Err(error),
@@ -302,7 +352,11 @@ pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Er
 #[boxed]
 pub async fn update(handle: &Handle, name: &str, change: &SubsystemChange) -> Result<Subsystem, Error> {
     let hosts = change.hosts.as_deref().map(checked_hosts).transpose()?;
+    if change.no_secret {
+        Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
+    }
     edit(handle, name, |record| {
+        record.has_secret &= !change.no_secret;
         record.running = change.running.unwrap_or(record.running);
         record.allow_any_host = change.allow_any_host.unwrap_or(record.allow_any_host);
         hosts.iter().for_each(|hosts| record.hosts.clone_from(hosts));
@@ -320,7 +374,11 @@ pub async fn delete(handle: &Handle, name: &str, force: bool) -> Result<(), Erro
         return Err(Error::in_use(text));
     }
     keep_block_sizes(handle, value.namespaces).await?;
-    handle.store().commit(Batch::new().expect(&key, revision).delete(key)).await.map(drop)
+    handle
+        .store()
+        .commit(Batch::new().expect(&key, revision).delete(key).delete(secrets::key(&value.name)))
+        .await
+        .map(drop)
 }
 
 /// Allows hosts to connect.
@@ -339,8 +397,7 @@ pub async fn add_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Result<
 pub async fn remove_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Result<Subsystem, Error> {
     edit(handle, name, |record| {
         if let Some(host) = hosts.iter().find(|host| !record.hosts.contains(*host)) {
-            let text = format!("allowed host `{}` of NVMe subsystem `{}`", host.escape_debug(), record.name);
-            return Err(MdsError::NotFound(text).into());
+            return Err(no_host(&record.name, host));
         }
         record.hosts.retain(|host| !hosts.contains(host));
         Ok(())
@@ -423,13 +480,13 @@ pub async fn remove_namespace(handle: &Handle, name: &str, id: u32) -> Result<Su
     .await
 }
 
-/// Creates a running subsystem with a volume as namespace 1, and returns its NQN. Whatever exists already is kept, so
+/// Creates a running subsystem for loopback with a volume as namespace 1, and returns its NQN. Whatever exists already is kept, so
 /// a second call changes nothing.
 #[boxed]
 pub async fn ensure_exported(handle: &Handle, name: &str, volume: &str) -> Result<String, Error> {
     let subsystem = match get(handle, name).await {
         Err(error) if is_not_found(&error) => {
-            create(handle, &NewSubsystem { name: name.to_owned(), ..NewSubsystem::default() }).await?
+            create(handle, &NewSubsystem { name: name.to_owned(), no_secret: true, ..NewSubsystem::default() }).await?
         }
         found => found?,
     };

@@ -1,11 +1,13 @@
 //! One TCP connection, which carries one queue: the task that reads, and the completions that answer.
 
+use crate::authentication::Authentication;
 use crate::controller::Controller;
 use crate::execute::{self, FusedCompare};
 use crate::input::Input;
 use crate::server::Shared;
 use cairn_env_real::panics::isolate;
-use cairn_nvme_proto::{Connect, ProtocolError, Reply, Request, Session, Ticket};
+use cairn_listen::Stranger;
+use cairn_nvme_proto::{Connect, DISCOVERY_NQN, ProtocolError, Reply, Request, Session, Ticket, auth};
 use cairn_target::Abort;
 use futures::FutureExt;
 use socket2::SockRef;
@@ -34,7 +36,7 @@ pub(crate) enum Ending {
     Closed,
     #[error("{0}")]
     Protocol(ProtocolError),
-    #[error("it did not connect a queue in time")]
+    #[error("it did not connect and authenticate a queue in time")]
     ConnectTimeout,
     #[error("there are too many connections, and it had not connected a queue")]
     Displaced,
@@ -44,6 +46,8 @@ pub(crate) enum Ending {
     Reset,
     #[error("it is no longer an allowed host")]
     AccessRevoked,
+    #[error("its authentication failed: {0}")]
+    Authentication(auth::Failure),
     #[error("the subsystem was stopped")]
     SubsystemStopped,
     #[error("the server is stopping")]
@@ -61,6 +65,10 @@ pub(crate) struct Connection {
     pub server: Rc<Shared>,
     pub peer: SocketAddr,
     pub local: SocketAddr,
+    /// Why it needs a secret although it comes from this host.
+    pub stranger: Option<Stranger>,
+    /// Present from the Connect of a host that has a secret.
+    pub authentication: OnceCell<Box<Authentication>>,
     /// Set when the connection ends.
     pub abort: Abort,
     pub is_connecting: Cell<bool>,
@@ -87,6 +95,8 @@ impl Connection {
         Ok(Rc::new(Self {
             peer: canonical(peer),
             local: canonical(stream.local_addr()?),
+            stranger: server.config.local_users.check(&stream).err(),
+            authentication: OnceCell::new(),
             abort: Abort::default(),
             is_connecting: Cell::new(false),
             fused: Cell::new(None),
@@ -121,8 +131,21 @@ impl Connection {
         self.queue().is_none() && !self.is_killed.get()
     }
 
+    /// Makes the host prove its secret before this connection joins the controller.
+    pub fn require_authentication(&self, controller: Rc<Controller>, connect: Connect) {
+        self.state.borrow_mut().session.connected(connect.queue_id, connect.entries);
+        let authentication = Box::new(Authentication::new(controller, connect));
+        assert!(self.authentication.set(authentication).is_ok(), "a connection has one Connect");
+    }
+
     /// Makes this connection a queue of a controller.
     pub fn join(self: &Rc<Self>, controller: Rc<Controller>, connect: &Connect) {
+        let Connect { queue_id, host_nqn, subsystem_nqn, .. } = connect;
+        if *queue_id == 0 && subsystem_nqn != DISCOVERY_NQN {
+            let id = controller.id;
+            tracing::info!("host {host_nqn} at {} is connected to {subsystem_nqn} (controller {id})", self.peer);
+            controller.renew();
+        }
         let state = &mut *self.state.borrow_mut();
         state.session.connected(connect.queue_id, connect.entries);
         controller.queues.borrow_mut().insert(connect.queue_id, Rc::downgrade(self));
@@ -143,6 +166,9 @@ impl Connection {
             (Some(queue), _) => queue.controller.end(ending),
             (None, Ending::Closed | Ending::ServerStopped) => {}
             (None, _) => tracing::warn!("closed the NVMe/TCP connection from {}: {ending}", self.peer),
+        }
+        if let Some(authentication) = self.authentication.get().filter(|_| self.queue().is_none()) {
+            authentication.abandon(ending);
         }
         self.waker.borrow().wake_by_ref();
         self.server.progress.notify_waiters();
@@ -273,10 +299,12 @@ impl Connection {
         }
         let unread = self.state.borrow().input.bytes().len();
         while let Some(request) = self.next_request()? {
-            match self.queue() {
-                None => crate::admission::connect(self, request),
-                Some(Queue { id: 0, controller }) => controller.execute(self, request),
-                Some(Queue { controller, .. }) => execute::execute(self, controller, request),
+            match (self.queue(), self.authentication.get()) {
+                (None, None) => crate::admission::connect(self, request),
+                (None, Some(authentication)) => authentication.execute(self, request),
+                (_, Some(again)) if auth::carries_message(&request.command) => again.execute(self, request),
+                (Some(Queue { id: 0, controller }), _) => controller.execute(self, request),
+                (Some(Queue { controller, .. }), _) => execute::execute(self, controller, request),
             }
         }
         if self.has_ended() {

@@ -60,7 +60,7 @@ impl Controller {
         controller
     }
 
-    fn renew(&self) {
+    pub fn renew(&self) {
         self.deadline.set(Instant::now() + self.state.borrow().keep_alive());
     }
 
@@ -81,8 +81,11 @@ impl Controller {
     }
 
     pub fn is_admitted(&self) -> bool {
-        let access = self.subsystem.access.borrow();
-        self.queues_from(0).iter().all(|queue| access.admits(&self.host_nqn, queue.is_loopback()))
+        let is_admitted = |queue: &Rc<Connection>| {
+            let lacks_proof = self.subsystem.has_secrets() && queue.authentication.get().is_none();
+            !lacks_proof && self.subsystem.check_access(&self.host_nqn, queue).is_ok()
+        };
+        self.queues_from(0).iter().all(is_admitted)
     }
 
     /// Ends the association and all its queues.

@@ -1,6 +1,6 @@
 //! Keeps a server in line with the cluster's configuration.
 
-use crate::config::{PREFIX, SubsystemRecord, access_of, is_not_found};
+use crate::config::{PREFIX, SubsystemRecord, access_of, all_secrets, is_not_found};
 use crate::{NamespaceSettings, Server};
 use cairn_service::{Backoff, Duty, Error, Handle, Store, Subscription};
 use cairn_target::Gateway;
@@ -81,19 +81,33 @@ impl Follower {
         });
         for (nqn, new) in &wanted {
             self.server.set_subsystem(nqn, &new.serial, &access_of(new));
+            // Until the secrets are read, hosts are told to try again.
+            if !self.applied.get(nqn).is_some_and(|old| old.has_secret == new.has_secret) {
+                self.server.set_secrets(nqn, new.has_secret.then(BTreeMap::new));
+            }
             if !new.running {
                 self.server.set_online(nqn, false);
             }
             let empty = || SubsystemRecord { namespaces: Vec::new(), ..new.clone() };
             let old = self.applied.entry(nqn.clone()).or_insert_with(empty);
+            old.has_secret = new.has_secret;
             for removed in old.namespaces.extract_if(.., |namespace| !new.namespaces.contains(namespace)) {
                 self.server.detach(nqn, removed.id);
             }
         }
+        self.apply_secrets(&wanted).await?;
         for new in wanted.values().filter(|record| record.running) {
             self.open_namespaces(new).await?;
             // Only now: a reconnecting host removes the block device of a namespace that it does not find.
             self.server.set_online(&new.nqn, true);
+        }
+        Ok(())
+    }
+
+    async fn apply_secrets(&self, wanted: &BTreeMap<String, SubsystemRecord>) -> Result<(), Error> {
+        let mut all = all_secrets(&self.store).await?;
+        for record in wanted.values().filter(|record| record.has_secret) {
+            self.server.set_secrets(&record.nqn, Some(all.remove(&record.name).unwrap_or_default()));
         }
         Ok(())
     }

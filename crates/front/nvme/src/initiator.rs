@@ -2,6 +2,8 @@
 //! It sends no Keep Alive by itself.
 
 use cairn_env::{Buf, Output};
+use cairn_env_real::random_bytes;
+use cairn_nvme_proto::auth::{self, Names, Random};
 use cairn_nvme_proto::command::{
     PROPERTY_CC, PROPERTY_CSTS, SGL_IN_CAPSULE, SGL_TRANSPORT, admin, fabrics, nvm, u16_at, u32_at, u64_at,
 };
@@ -35,6 +37,9 @@ pub enum Error {
     /// The target refused the command.
     #[error("the command failed with {0:?}")]
     Status(Status),
+    /// One end has not accepted the other's proof, or the host has no secret.
+    #[error("the authentication failed")]
+    Authentication,
 }
 
 /// Who connects to what.
@@ -48,6 +53,8 @@ pub struct Options {
     pub digests: Digests,
     /// The keep-alive timeout.
     pub keep_alive_ms: u32,
+    /// Used if the target asks for authentication.
+    pub secrets: Option<auth::Host>,
 }
 
 impl Options {
@@ -60,6 +67,7 @@ impl Options {
             host_id: [number; 16],
             digests: Digests { header: true, data: true },
             keep_alive_ms: u32::MAX,
+            secrets: None,
         }
     }
 }
@@ -96,6 +104,15 @@ impl Queue {
     /// # Errors
     /// [`Error`], as for every method.
     pub fn connect(options: &Options, controller_id: u16, queue_id: u16) -> Result<(Self, u16), Error> {
+        let (mut queue, result) = Self::connect_only(options, controller_id, queue_id)?;
+        if result & auth::REQUIRED != 0 {
+            queue.authenticate(options)?;
+        }
+        Ok((queue, result as u16))
+    }
+
+    /// The same without authentication. It returns the result of the Connect command.
+    pub fn connect_only(options: &Options, controller_id: u16, queue_id: u16) -> Result<(Self, u64), Error> {
         let stream = TcpStream::connect(options.address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -119,8 +136,29 @@ impl Queue {
         let entries = QUEUE_DEPTH_MAX;
         let connect = Connect { queue_id, entries, keep_alive_ms, host_id, controller_id, subsystem_nqn, host_nqn };
         let (command, data) = connect.encode();
-        let id = queue.call(command, &data, 0)?.result as u16;
-        Ok((queue, id))
+        let result = queue.call(command, &data, 0)?.result;
+        Ok((queue, result))
+    }
+
+    /// Runs one transaction of DH-HMAC-CHAP.
+    pub fn authenticate(&mut self, options: &Options) -> Result<(), Error> {
+        let host = options.secrets.as_ref().ok_or(Error::Authentication)?;
+        let names = Names { host_nqn: options.host_nqn.clone(), subsystem_nqn: options.subsystem_nqn.clone() };
+        let random = Random { challenge: random_bytes(), exponent: random_bytes(), sequence: 1 };
+        let challenge = self.exchange(&host.negotiate())?;
+        let (reply, expectation) = host.reply(&names, &challenge, &random).ok_or(Error::Authentication)?;
+        if !expectation.is_met_by(&self.exchange(&reply)?) {
+            return Err(Error::Authentication);
+        }
+        if let Some(confirmation) = expectation.confirmation() {
+            self.call(auth::send_command(confirmation.len()), &confirmation, 0)?;
+        }
+        Ok(())
+    }
+
+    fn exchange(&mut self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        self.call(auth::send_command(message.len()), message, 0)?;
+        Ok(self.call(auth::receive_command(), &[], auth::MESSAGE_SIZE_MAX)?.data)
     }
 
     /// Queues a command that sends `data` or reads `read_size` bytes, and returns its id. It is sent by

@@ -9,8 +9,10 @@
 //! - The server closes no connection of an ended controller before that controller's operations have completed, and it
 //!   starts none after the keep-alive timeout. So a host that retries elsewhere is not overtaken by its own old writes.
 //! - An I/O queue belongs to the host and the subsystem of its controller.
+//! - A connection of a host that has a secret joins no controller before it has authenticated.
 
 mod admission;
+mod authentication;
 mod capacity;
 pub mod config;
 mod connection;
@@ -26,7 +28,7 @@ mod subsystem;
 pub use cairn_nvme_proto as proto;
 pub use follower::Follower;
 pub use server::{PORT_ID_MAX, Server, ServerConfig};
-pub use subsystem::{Access, NamespaceSettings};
+pub use subsystem::{Access, HostSecrets, NamespaceSettings};
 
 /// The TCP port that IANA assigned to NVMe over Fabrics.
 pub const PORT_DEFAULT: u16 = 4420;

@@ -2,7 +2,8 @@
 
 use crate::connection::{Connection, Ending};
 use crate::input::SpareBuffer;
-use crate::subsystem::{Access, NamespaceSettings, Subsystem};
+use crate::subsystem::{Access, HostSecrets, NamespaceSettings, Subsystem};
+use cairn_listen::LocalUsers;
 use cairn_nvme_proto::{DISCOVERY_NQN, Event, MemoryPool};
 use cairn_target::Unit;
 use socket2::{SockRef, TcpKeepalive};
@@ -32,6 +33,8 @@ pub struct ServerConfig {
     pub connect_timeout: Duration,
     /// Bytes of data that all connections may hold together, apart from the small reserve of each.
     pub memory_size: usize,
+    /// Who may use a subsystem without secrets from this host.
+    pub local_users: LocalUsers,
 }
 
 impl Default for ServerConfig {
@@ -41,6 +44,7 @@ impl Default for ServerConfig {
             connections_max: crate::capacity::connections_max(),
             connect_timeout: Duration::from_secs(30),
             memory_size: 256 << 20,
+            local_users: LocalUsers::default(),
         }
     }
 }
@@ -126,10 +130,16 @@ impl Server {
             return;
         };
         if subsystem.access.replace(access.clone()) != *access {
-            for controller in subsystem.live_controllers().iter().filter(|it| !it.is_admitted()) {
-                controller.end(Ending::AccessRevoked);
-            }
+            subsystem.disconnect_unadmitted();
             self.0.discovery_changed();
+        }
+    }
+
+    /// Sets the secrets that hosts must prove, or none. Hosts that have proven none are then disconnected.
+    pub fn set_secrets(&self, nqn: &str, secrets: Option<HostSecrets>) {
+        let Some(subsystem) = self.subsystem(nqn) else { return };
+        if subsystem.secrets.replace(secrets).is_some() != subsystem.has_secrets() {
+            subsystem.disconnect_unadmitted();
         }
     }
 

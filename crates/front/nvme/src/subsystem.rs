@@ -1,8 +1,11 @@
 //! A subsystem as one server has it: who may connect, its namespaces and its controllers.
 
+use crate::connection::{Connection, Ending};
 use crate::controller::Controller;
 use crate::reservations;
+use cairn_nvme_proto::auth::Secrets;
 use cairn_nvme_proto::{Event, NamespaceInfo};
+use cairn_records::nvme::ANY_HOST;
 use cairn_target::{Notice, Unit};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +34,9 @@ impl Access {
         }
     }
 }
+
+/// By host NQN. The entry `*` is for all hosts that have none.
+pub type HostSecrets = BTreeMap<String, Secrets>;
 
 /// How a unit is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +76,8 @@ pub(crate) struct Subsystem {
     pub nqn: String,
     pub serial: String,
     pub access: RefCell<Access>,
+    /// None if hosts need not authenticate.
+    pub secrets: RefCell<Option<HostSecrets>>,
     /// False while it is stopped, or until its volumes are open: hosts are told to try again.
     pub is_online: Cell<bool>,
     pub namespaces: RefCell<BTreeMap<u32, Rc<Namespace>>>,
@@ -83,12 +91,33 @@ impl Subsystem {
             nqn: nqn.to_owned(),
             serial: serial.to_owned(),
             access: RefCell::new(access),
+            secrets: RefCell::default(),
             is_online: Cell::new(false),
             namespaces: RefCell::default(),
             controllers: RefCell::default(),
             // The two clusters of a mirror have the same port ids, and a host refuses a duplicate controller id.
             controller_last: Cell::new(u8::from_le_bytes(cairn_env_real::random_bytes())),
         })
+    }
+
+    pub fn has_secrets(&self) -> bool {
+        self.secrets.borrow().is_some()
+    }
+
+    pub fn secrets_of(&self, host_nqn: &str) -> Option<Secrets> {
+        self.secrets.borrow().as_ref().and_then(|all| all.get(host_nqn).or(all.get(ANY_HOST)).cloned())
+    }
+
+    /// Applies every access rule except the secret. The error is the reason for the log.
+    pub fn check_access(&self, host_nqn: &str, connection: &Connection) -> Result<(), String> {
+        let access = self.access.borrow();
+        match &connection.stranger {
+            _ if !access.admits(host_nqn, connection.is_loopback()) => {
+                Err("it is not an allowed host; see `cairn nvme host create`".to_owned())
+            }
+            Some(reason) if *access != Access::Anyone && !self.has_secrets() => Err(reason.to_string()),
+            _ => Ok(()),
+        }
     }
 
     /// A free controller id. Its high byte is the port, which makes it unique across gateways. Ids are handed out in
@@ -103,6 +132,10 @@ impl Subsystem {
 
     pub fn live_controllers(&self) -> Vec<Rc<Controller>> {
         self.controllers.borrow().values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub fn disconnect_unadmitted(&self) {
+        self.live_controllers().iter().filter(|it| !it.is_admitted()).for_each(|it| it.end(Ending::AccessRevoked));
     }
 
     pub fn notify(&self, event: Event) {

@@ -37,6 +37,10 @@ fn customer_key(call: &Call, names: CustomerHeaders) -> Result<Option<MasterKey>
     let decode = |text: &str| base64_simd::STANDARD.decode_to_vec(text).unwrap_or_default();
     match names.map(|name| call.header(name)) {
         [None, None, None] => Ok(None),
+        // A proxy on this host may have ended the TLS.
+        _ if !call.peer.is_secure && !call.peer.ip.is_loopback() => {
+            Err(fail!(InvalidRequest, "a request with a customer key must use HTTPS"))
+        }
         [Some("AES256"), Some(key), Some(md5)] => match <[u8; 32]>::try_from(decode(key)) {
             Ok(key) if decode(md5) == Md5::checksum(&key) => Ok(Some(MasterKey::new(key))),
             _ => Err(fail!(InvalidArgument, "the customer key does not have 256 bits, or does not match its MD5")),

@@ -3,15 +3,15 @@
 use crate::call::{Call, Peer, header};
 use crate::error::{Failure, Result};
 use crate::health::Health;
-use crate::metering::{AccessLog, Accounts, Direction, Exchange, MeteredBody, ReceiveWindow};
+use crate::metering::{AccessLog, Accounts, Direction, Exchange, MeteredBody};
 use crate::metrics::Requests;
 use crate::request::body::Payload;
 use crate::request::shares::Shares;
 use crate::request::{document, form_policy};
 use crate::router::{Domains, Router};
-use crate::server::CONNECTIONS_MAX;
 use crate::{cors, documents, history, ops, signatures};
 use cairn_env_real::panics::isolate_future;
+use cairn_listen::http::{CONNECTIONS_MAX, Client};
 use cairn_objects::Objects;
 use hyper::body::Incoming;
 use hyper::header::{self as names, HeaderValue};
@@ -77,9 +77,10 @@ impl Service {
         }
     }
 
-    pub async fn answer(&self, request: Request<Incoming>, peer: Peer, window: ReceiveWindow) -> Response<MeteredBody> {
+    pub async fn answer(&self, request: Request<Incoming>, client: Client) -> Response<MeteredBody> {
+        let peer = Peer { ip: client.ip, is_secure: client.has_tls };
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let exchange = Exchange::new(id, request.method(), request.headers(), window);
+        let exchange = Exchange::new(id, request.method(), request.headers(), client.window);
         let response = self.respond(request, peer, &exchange).await;
         exchange.answer(response.status());
         response.map(|body| MeteredBody::new(body, exchange, Direction::Sent))

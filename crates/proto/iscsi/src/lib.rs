@@ -16,7 +16,9 @@ pub mod scsi;
 mod session;
 mod text;
 
-pub use login::{Account, Credentials, Established, Gate, Login, LoginError, Parameters, Secret, Step, chap_response};
+pub use login::{
+    Account, Algorithm, Chap, Credentials, Established, Gate, Login, LoginError, Parameters, Secret, Step,
+};
 pub use session::{
     Aborted, Advertised, Budget, Directory, Event, Function, Management, ManagementResponse, ProtocolError, Session,
 };

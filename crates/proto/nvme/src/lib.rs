@@ -5,12 +5,14 @@
 //!
 //! A [`Session`] is one connection, which carries one queue. It yields each [`Request`] with its data. The first is a
 //! [`Connect`]; later ones go to a [`Controller`] on the admin queue, and to [`io::decode`] on an I/O queue.
+//! Where the host has a secret, [`auth::Authentication`] comes in between.
 //!
 //! Invariants:
 //! - No input causes a panic. A host's mistake gets a [`Status`], or a [`ProtocolError`] that ends the connection.
 //! - What a session holds is bounded by [`limits`], whatever the host sends or refuses to read.
 //! - How the input is split into pieces changes only the moment of the outcome.
 
+pub mod auth;
 pub mod command;
 mod connect;
 mod controller;

@@ -35,7 +35,7 @@ pub use finding::{Finding, Remedy};
 pub use observer::newest_events;
 pub use operations::{AlertList, Alerts, TestOutcome};
 pub use rules::{Condition, Protection, RULES, Rule, RuleInfo, Unserved, evaluate, outage_alert};
-pub use services::{PortStart, ServedCertificate, Service, announce};
+pub use services::{CaFile, PortStart, ServedCertificate, Service, announce};
 pub use silence::{NewSilence, Silence};
 pub use timeline::Timeline;
 pub use view::{FailingChannel, Figures, Latency, Shortfall, View};

@@ -2,9 +2,11 @@
 //!
 //! iSCSI and NVMe/TCP gateways are known by their ports, and use [`PortStart`]. Every other service calls [`announce`].
 
+mod ca_file;
 mod port_start;
 mod successor;
 
+pub use ca_file::CaFile;
 pub use port_start::PortStart;
 
 use crate::records::{Presence, by_name};
@@ -31,6 +33,9 @@ pub struct ServedCertificate {
     pub path: String,
     /// When it expires, in seconds since 1970.
     pub expires: u64,
+    /// The last certificate of its chain as PEM, if that is self-signed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root: Option<String>,
 }
 
 /// A process that listens for clients.
@@ -167,8 +172,11 @@ pub async fn announce(store: Store, kind: &str, address: SocketAddr) {
     let duty = registration_duty();
     loop {
         let earliest = cairn_reload::certificates_in_use().into_iter().min_by_key(|it| it.expires);
-        let certificate =
-            earliest.map(|it| ServedCertificate { path: it.path.display().to_string(), expires: it.expires });
+        let certificate = earliest.map(|it| ServedCertificate {
+            path: it.path.display().to_string(),
+            expires: it.expires,
+            root: it.root,
+        });
         let service = Service { kind: kind.to_owned(), host: host.clone(), address, certificate, is_up: true };
         match duty.step(register(&store, &service, announced.as_ref())).await {
             Ok(()) => announced = Some(service),

@@ -190,7 +190,7 @@ pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource
     let timeout_seconds = new.timeout_seconds.unwrap_or(new.kind.default_timeout_seconds());
     let resource =
         Resource { name: new.name.clone(), kind: new.kind.clone(), memory_bytes: new.memory_bytes, timeout_seconds };
-    resource.check().and_then(|()| check_name("group", &name))?;
+    resource.check_new().and_then(|()| check_name("group", &name))?;
     check_unique(state, &name, &resource)?;
     check_allowed(state, &resource)?;
     let mut group = match state.groups.get(&name) {

@@ -91,7 +91,8 @@ pub struct Options {
     pub listen: Option<String>,
     /// The port. Default: the usual one of the service.
     pub port: Option<u16>,
-    /// For S3: HTTPS with a generated certificate. The console always has HTTPS.
+    /// For S3: HTTPS with a generated certificate. Beyond loopback it is on unless it is set to false. The console always
+    /// has HTTPS.
     pub tls: bool,
     /// For the console and S3: the path of a certificate chain on each host, instead of a generated one.
     pub tls_cert: Option<String>,
@@ -99,6 +100,9 @@ pub struct Options {
     pub tls_key: Option<String>,
     /// For S3: also serves each bucket as `BUCKET.DOMAIN`.
     pub domains: Vec<String>,
+    /// For iSCSI, NVMe/TCP and NFS: a group of each host whose members may use exports that have no secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow_group: Option<String>,
 }
 
 impl Record for Options {}
@@ -130,6 +134,12 @@ impl Options {
         }
         if (self.tls || self.tls_cert.is_some()) && !matches!(kind, Kind::Console | Kind::S3) {
             return invalid(format!("{kind} takes no certificate; only console and s3 do"));
+        }
+        if let Some(group) = self.allow_group.as_ref().filter(|group| !is_word(group, "._-@")) {
+            return invalid(format!("`{group}` is not the name of a group"));
+        }
+        if self.allow_group.is_some() && !matches!(kind, Kind::Iscsi | Kind::Nvme | Kind::Nfs) {
+            return invalid(format!("{kind} takes no group; only iscsi, nvme and nfs do"));
         }
         if !self.domains.is_empty() && kind != Kind::S3 {
             return invalid(format!("{kind} takes no domain; only s3 does"));
@@ -321,10 +331,14 @@ pub async fn add(
     let mut batch = Batch::new();
     for host in &hosts {
         let old = present.iter().find(|wish| wish.kind == kind && wish.host_id == host.id);
-        let mut options = change(old.map(|wish| wish.options.clone()).unwrap_or_default())?;
+        let before = old.map(|wish| wish.options.clone()).unwrap_or_default();
+        let mut options = change(before.clone())?;
         options.check(kind)?;
         if options.exposes_http(kind) {
-            options.tls = Hardening::read(&store).await?.refuses(UnsafeSetting::S3_HTTP);
+            let had_http = old.is_some() && before.exposes_http(kind);
+            let asks_for_http = !change(Options { tls: true, ..before })?.tls;
+            let is_refused = Hardening::read(&store).await?.refuses(UnsafeSetting::S3_HTTP);
+            options.tls = is_refused || !(had_http || asks_for_http);
         }
         batch = batch.put(key(&host.id, kind), &options);
     }
@@ -391,6 +405,8 @@ mod tests {
             (Kind::Nfs, r#"{"port":0}"#, "from 1"),
             (Kind::Iscsi, r#"{"tls":true}"#, "no certificate"),
             (Kind::Nvme, r#"{"domains":["a"]}"#, "no domain"),
+            (Kind::Nfs, r#"{"allow_group":"kvm --listen"}"#, "name of a group"),
+            (Kind::S3, r#"{"allow_group":"kvm"}"#, "no group"),
         ] {
             assert!(check(kind, json).unwrap_err().to_string().contains(cause), "{json}");
         }

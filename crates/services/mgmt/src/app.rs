@@ -2,10 +2,12 @@
 
 use crate::cache::{self, Cache};
 use crate::http::problem::ApiResult;
-use crate::http::server::{self, Tls};
+use crate::http::server;
 use crate::http::{audit, idempotency, streams::Streams, throttle::Throttle};
 use crate::routes::{self, alerts, iscsi, metrics, nvme, s3_objects};
 use cairn_client::ClientConfig;
+use cairn_listen::Tls;
+use cairn_listen::http::Server;
 use cairn_service::{Backoff, Duty, Handle, Local, Store};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -165,7 +167,10 @@ pub async fn serve_behind(
     let mut tasks = JoinSet::new();
     let router = routes::router(&app);
     tasks.spawn(crate::tunnel::run(app.clone(), router.clone()));
-    tasks.spawn(server::run(app.clone(), router, listener, tls));
+    let served = app.clone();
+    let stopping = Box::pin(async move { served.stopping().await });
+    let proxies = app.trusted_proxies[..].into();
+    tasks.spawn(server::serve(Server { listener, tls, other: None }, router, proxies, stopping));
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));

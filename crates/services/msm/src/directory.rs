@@ -2,7 +2,7 @@
 
 use cairn_admin::access::Role;
 use cairn_bridge::manager::{ManagerKey, ManagerToken, WitnessEvent};
-use cairn_mgmt::http::server::{Tls, TlsError};
+use cairn_listen::{SelfSigned, Tls, TlsError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -129,10 +129,10 @@ impl Directory {
         let certificate = self.path.join("https.crt");
         let key = self.path.join("https.key");
         if !certificate.exists() {
-            let made = rcgen::generate_simple_self_signed(names);
+            let made = SelfSigned::generate("manager", names);
             let made = made.map_err(|error| OpenError::Refused(format!("create a certificate: {error}")))?;
-            self.write("https.key", &made.signing_key.serialize_pem())?;
-            self.write("https.crt", &made.cert.pem())?;
+            self.write("https.key", &made.key)?;
+            self.write("https.crt", &made.certificate)?;
         }
         Ok(Tls::load(&certificate, &key)?)
     }

@@ -9,7 +9,7 @@ use cairn_bridge::manager::{
     WitnessEvent,
 };
 use cairn_env_real::clock::{self, monotonic};
-use cairn_mgmt::http::server::Tls;
+use cairn_listen::Tls;
 use cairn_mirror::{SILENCE, Verdict, Witness};
 use cairn_stdx::ColdSort;
 use cairn_types::NameRule;

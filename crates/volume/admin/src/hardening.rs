@@ -80,7 +80,7 @@ pub async fn audit(local: &Local) -> Result<Audit> {
     targets.retain(|target| target.value.started && target.value.users.is_none());
     audit.add(UnsafeSetting::ISCSI_NO_CHAP, targets.into_iter().map(|target| target.value.name).collect());
     let mut subsystems = store.list::<nvme::SubsystemRecord>(nvme::SUBSYSTEMS).await?;
-    subsystems.retain(|subsystem| subsystem.value.running);
+    subsystems.retain(|subsystem| subsystem.value.running && !subsystem.value.has_secret);
     audit.add(UnsafeSetting::NVME, subsystems.into_iter().map(|subsystem| subsystem.value.name).collect());
     Ok(audit)
 }

@@ -65,13 +65,13 @@ impl UnsafeSetting {
     };
     pub const NVME: Self = Self {
         name: "nvme",
-        risk: "NVMe/TCP has no secret, so a subsystem admits whoever has an allowed name or address",
-        remedy: "use iSCSI with CHAP",
+        risk: "an NVMe subsystem without a secret admits whoever has an allowed name or address",
+        remedy: "give it one with `cairn nvme set-secret`",
     };
     pub const NBD_TCP: Self = Self {
         name: "nbd-tcp",
-        risk: "whoever reaches the NBD port, as each local user does, can use the volumes",
-        remedy: "give --no-tcp and --unix, or require certificates of clients",
+        risk: "whoever reaches the NBD port can use the volumes",
+        remedy: "require certificates of clients in place of --insecure-listen",
     };
 
     pub const ALL: [Self; 11] = [

@@ -26,6 +26,12 @@ pub struct Target {
     /// The LUN that was added last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_lun: Option<u8>,
+    /// The CHAP account that was generated with it, and is deleted with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_account: Option<String>,
+    /// CHAP with MD5 is refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_sha256: bool,
 }
 
 impl Record for Target {}
@@ -34,6 +40,10 @@ impl Target {
     pub fn lun(&self, number: u8) -> Result<Lun, Error> {
         let lun = self.luns.iter().find(|lun| lun.lun == number).copied();
         lun.ok_or_else(|| MdsError::NotFound(format!("LUN {number} of target {}", self.name)).into())
+    }
+
+    pub fn is_loopback_only(&self) -> bool {
+        self.users.is_none() && self.allow.is_none() && !self.insecure_allow_any
     }
 
     pub fn is_offered_on(&self, address: &SocketAddr) -> bool {

@@ -15,12 +15,13 @@ use cairn_wire::mds::services::{Entry, Transaction, Write};
 use serde::{Deserialize, Serialize};
 
 /// The prefixes of the records that hold secrets.
-pub const PREFIXES: [&str; 11] = [
+pub const PREFIXES: [&str; 12] = [
     "alerts/channels/",
     "backup/credentials/",
     "bridge/identity",
     "iscsi/accounts/",
     NFS_EXPORTS,
+    "nvme/secrets/",
     "s3/keys/",
     "s3/secrets/",
     "s3/users/",

@@ -43,11 +43,11 @@ impl Front {
 
     pub fn configure(self, node: &Node, volume: &str) {
         if self == Self::Iscsi {
-            run(node, &format!("iscsi create -n {volume}"));
+            run(node, &format!("iscsi create -n {volume} --no-chap"));
             run(node, &format!("iscsi lun-add -t {volume} -l 1 --volume {volume}"));
             run(node, &format!("iscsi start -t {volume}"));
         } else if self == Self::Nvme {
-            run(node, &format!("nvme create {} --start", nqn(volume)));
+            run(node, &format!("nvme create {} --no-secret --start", nqn(volume)));
             run(node, &format!("nvme ns-add {} {volume}", nqn(volume)));
         }
     }

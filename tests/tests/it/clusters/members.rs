@@ -119,8 +119,8 @@ fn a_lun_or_namespace_moves_its_volume_here() {
     let ports = [0; 2].map(|_| cairn_testkit::reserve_port());
     let nvme = b.start(&format!("nvme serve --listen 127.0.0.1:{}", ports[0]));
     let iscsi = b.start(&format!("iscsi serve --listen 127.0.0.1:{}", ports[1]));
-    let nqn = b.json("nvme create s --start")["nqn"].as_str().expect("an NQN").to_owned();
-    for line in ["iscsi create -n t", "iscsi start -t t"] {
+    let nqn = b.json("nvme create s --no-secret --start")["nqn"].as_str().expect("an NQN").to_owned();
+    for line in ["iscsi create -n t --no-chap", "iscsi start -t t"] {
         b.done(line);
     }
     b.refused("nvme ns-add s first", "first");

@@ -21,7 +21,7 @@ fn linux_with_alua_keeps_its_file_systems_while_their_portals_move_and_fail_over
     let iqn = site.done("iscsi create -n disk --insecure-allow-any");
     site.done("iscsi lun create -t disk --size 48M");
     site.done("iscsi start -t disk");
-    site.done(&format!("nvme create {NQN} --allow-any-host --start"));
+    site.done(&format!("nvme create {NQN} --allow-any-host --no-secret --start"));
     site.done("volume create namespace 48M");
     site.done(&format!("nvme namespace create {NQN} namespace"));
     for (protocol, address) in PORTALS {

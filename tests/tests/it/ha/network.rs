@@ -136,7 +136,9 @@ fn an_s3_portal_serves_its_objects_from_another_node_when_its_host_dies() {
     site.join(&["--interface", "eth0"]);
     let client = S3::at(&format!("{PORTAL}:9000"), &site.nodes[0].json(&["s3", "user", "create", "ann"]));
     let send = |method, target, body| on(&hosts[3], || wait("an answer", || client.attempt(method, target, body)));
-    site.done(&format!("ha add portal --portal s3 --address {PORTAL}/24 --node b --wait -- --shards 2"));
+    site.done(&format!(
+        "ha add portal --portal s3 --address {PORTAL}/24 --node b --wait -- --shards 2 --insecure-no-tls"
+    ));
     send("PUT", "/bucket", b"");
     send("PUT", "/bucket/before", b"written on b");
 

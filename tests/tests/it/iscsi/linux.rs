@@ -12,13 +12,13 @@ udev-up; iscsid
 log_in() {
   local node="iscsiadm -m node -T $iqn -p 10.0.2.2:$1" pair
   $node -o new
-  for pair in authmethod=CHAP username=linux password=$secret username_in=array password_in=$mutual_secret; do
+  for pair in authmethod=CHAP chap_algs=$2 username=linux password=$secret username_in=array password_in=$mutual_secret; do
     $node -o update -n "node.session.auth.${pair%=*}" -v "${pair#*=}"
   done
   $node -o update -n 'node.conn[0].iscsi.HeaderDigest' -v CRC32C
   $node --login
 }
-log_in $second; disk=$(iscsi-disks); udevadm settle
+log_in $second SHA256; disk=$(iscsi-disks); udevadm settle
 mkfs.ext4 -q $disk; mount $disk /mnt
 for i in $(seq 20); do head -c 300000 /dev/urandom > /mnt/$i; done; md5sum /mnt/[0-9]* > /tmp/sums
 fstrim /mnt; umount /mnt; e2fsck -fn $disk; blockdev --flushbufs $disk
@@ -26,7 +26,7 @@ mount -o ro $disk /mnt; md5sum -c /tmp/sums > /dev/null; umount /mnt
 
 printf '%s\n' 'defaults {' 'find_multipaths no' 'polling_interval 1' 'max_polling_interval 2' 'no_path_retry queue' \
   'path_grouping_policy group_by_prio' 'prio alua' 'failback immediate' '}' > /etc/multipath.conf
-log_in $first; iscsi-disks 2; udevadm settle; multipathd
+log_in $first MD5; iscsi-disks 2; udevadm settle; multipathd
 paths() { multipath -ll | grep -c 'active ready running' || true; }
 until [ "$(paths)" = 2 ]; do sleep 1; done
 multipath -ll | tee /tmp/paths; grep -q prio=50 /tmp/paths; grep -q prio=10 /tmp/paths

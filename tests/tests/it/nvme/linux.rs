@@ -111,11 +111,22 @@ fn linux_formats_mounts_and_verifies_a_namespace() {
     eprintln!("{}", converse(&program, &share, &script, &["grow", "restart", "remove"], act));
 }
 
+/// The host is refused with wrong secrets, and authenticates both ways on one path and one way on the other.
 /// Each round verifies with fio while a gateway is killed, until I/O has resumed and the gateway is back.
 const MULTIPATH: &str = r#"
 for port in $ports; do
-  nvme connect -t tcp -a 10.0.2.2 -s $port -n $nqn --keep-alive-tmo 30 --reconnect-delay 1
+  connect="nvme connect -t tcp -a 10.0.2.2 -s $port -n $nqn --keep-alive-tmo 30 --reconnect-delay 1"
+  if [ $port = ${ports% *} ]; then
+    if $connect; then false; fi
+    if $connect --dhchap-secret $controller_secret; then false; fi
+    if $connect --dhchap-secret $secret --dhchap-ctrl-secret $secret; then false; fi
+    await '[ ! -e /sys/class/nvme/nvme0 ]'
+    $connect --dhchap-secret $secret --dhchap-ctrl-secret $controller_secret
+  else
+    $connect --dhchap-secret $secret
+  fi
 done
+dmesg | grep -i 'auth'
 paths_are() {
   local file word words=
   for file in /sys/class/nvme/nvme[01]/state /sys/class/nvme/nvme[01]/nvme0c*n1/ana_state; do
@@ -167,13 +178,21 @@ fn fio_verifies_over_native_multipath_while_either_gateway_is_killed() {
     let mut cluster = cluster_without_gateways();
     let nqn = export(&cluster, "64M");
     let [first, second] = two_gateways(&mut cluster, &nqn);
-    let script = format!("nqn={nqn} ports='{} {}'{MULTIPATH}", first.address.port(), second.address.port());
+    // A secret with a transform, as `nvme gen-dhchap-key --hmac 1` makes it.
+    let secret = "DHHC-1:01:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh+KfiaR:";
+    let file = cluster.beside("secret");
+    std::fs::write(&file, secret).expect("write a file");
+    run(&cluster, &format!("nvme set-secret disks --secret-file {}", file.display()));
+    let login = &run(&cluster, "nvme initiator disks")["logins"][0];
+    let secrets = format!("secret={secret} controller_secret={}", login["controller_secret"]);
+    let script = format!("nqn={nqn} {secrets} ports='{} {}'{MULTIPATH}", first.address.port(), second.address.port());
     let share = cluster.beside("share");
     let steps = ["kill-first", "restart-first", "kill-second", "restart-second", "kill-forwarder", "restart-forwarder"];
-    converse(&program, &share, &script, &steps, |step| {
+    let output = converse(&program, &share, &script, &steps, |step| {
         let gateway = if step.ends_with("first") { &first } else { &second };
         if step.starts_with("kill") { cluster.kill(gateway.label) } else { gateway.restart(&mut cluster) }
     });
+    assert!(output.contains("ffdhe2048") && output.contains("controller authenticated"), "{output}");
     for round in ["first", "second", "forwarder"] {
         eprintln!("kill -9 of the {round} gateway: the longest I/O took {:.1?}", longest_io(&share, round));
     }

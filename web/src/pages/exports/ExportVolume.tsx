@@ -1,6 +1,5 @@
 // The dialog that gives a volume an iSCSI target or an NVMe subsystem of its own, and starts that.
 
-import { useState } from "react";
 import { ApiError, type Schemas, api, call, messageOf } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { parseList } from "../../lib/format";
@@ -17,23 +16,21 @@ interface Request {
   name: string;
   allowed: string[];
   readOnly: boolean;
-  /** The secret of a new CHAP account, which has the name of the target. */
-  secret?: string;
+  hasSecret: boolean;
 }
 
 export function ExportVolume({ volume, exports }: { volume: Volume; exports?: Schemas["VolumeExports"] }) {
   const protocol = useField<"iscsi" | "nvme">("iscsi");
   const isIscsi = protocol.value === "iscsi";
-  const [name, chap, readOnly] = [useField(nameFor(volume)), useField(true), useField(false)];
+  const [name, secret, readOnly] = [useField(nameFor(volume)), useField(true), useField(false)];
   const [initiators, hosts] = [useField(""), useField("")];
-  const [secret] = useState(newSecret);
   const allowed = isIscsi ? initiators : hosts;
   const request = {
     volume,
     name: name.value || "NAME",
     allowed: parseList(allowed.value),
     readOnly: readOnly.value,
-    secret: isIscsi && chap.value ? secret : undefined,
+    hasSecret: secret.value,
   };
   const steps = isIscsi ? iscsiSteps(request) : nvmeSteps(request);
   const [target, subsystem] = [exports?.iscsi[0], exports?.nvme[0]];
@@ -69,9 +66,9 @@ export function ExportVolume({ volume, exports }: { volume: Volume; exports?: Sc
         }
         {...allowed}
       />
-      {isIscsi && <Checkbox label="Require CHAP, with a new account and a generated secret" {...chap} />}
+      <Checkbox label="Require a generated secret" {...secret} />
       <Checkbox label="Read-only" {...readOnly} />
-      {request.allowed.length === 0 && !request.secret && (
+      {request.allowed.length === 0 && !(isIscsi && secret.value) && (
         <Notice>Without an access rule, only the host of a gateway can connect.</Notice>
       )}
       {(isIscsi ? subsystem : (target ?? subsystem)) && (
@@ -96,27 +93,12 @@ function nameFor({ id, name }: Volume): string {
   return plain.slice(0, 48).replace(/^-|-$/g, "") || `volume-${id}`;
 }
 
-/** 96 random bits in 16 characters, the most that Windows takes. */
-function newSecret(): string {
-  return btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(12))));
-}
-
-function iscsiSteps({ volume, name, allowed: allow, readOnly, secret }: Request): Step[] {
-  const [path, users] = [{ name }, secret ? [name] : []];
-  const account: Step = {
-    command: cairn("iscsi account create", [], { user: name }),
-    run: () => call(api.POST("/iscsi/accounts", { body: { user: name, secret: secret ?? "" } })),
-    creates: {
-      name: `CHAP account ${name}`,
-      command: cairn("iscsi account delete", [], { user: name }),
-      undo: () => call(api.DELETE("/iscsi/accounts/{user}", { params: { path: { user: name } } })),
-    },
-  };
+function iscsiSteps({ volume, name, allowed: allow, readOnly, hasSecret }: Request): Step[] {
+  const path = { name };
   return [
-    ...(secret ? [account] : []),
     {
-      command: cairn("iscsi create", [], { name, user: users, allow }),
-      run: () => call(api.POST("/iscsi/targets", { body: { name, users, allow } })),
+      command: cairn("iscsi create", [], { name, "no-chap": !hasSecret, allow }),
+      run: () => call(api.POST("/iscsi/targets", { body: { name, no_chap: !hasSecret, allow } })),
       creates: {
         name: `target ${name}`,
         command: cairn("iscsi delete", [], { target: name, force: true }),
@@ -134,18 +116,18 @@ function iscsiSteps({ volume, name, allowed: allow, readOnly, secret }: Request)
       command: cairn("iscsi start", [], { target: name }),
       run: async () => {
         const target = await call(api.POST("/iscsi/targets/{name}/start", { params: { path } }));
-        openDialog(<ConnectIscsi target={target} secret={secret} />);
+        openDialog(<ConnectIscsi target={target} />);
       },
     },
   ];
 }
 
-function nvmeSteps({ volume, name, allowed: hosts, readOnly }: Request): Step[] {
+function nvmeSteps({ volume, name, allowed: hosts, readOnly, hasSecret }: Request): Step[] {
   const path = { name };
   return [
     {
-      command: cairn("nvme create", [name], { host: hosts }),
-      run: () => call(api.POST("/nvme/subsystems", { body: { name, hosts } })),
+      command: cairn("nvme create", [name], { host: hosts, "no-secret": !hasSecret }),
+      run: () => call(api.POST("/nvme/subsystems", { body: { name, hosts, no_secret: !hasSecret } })),
       creates: {
         name: `subsystem ${name}`,
         command: cairn("nvme delete", [name], { force: true }),

@@ -7,6 +7,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { ConnectIscsi } from "./Connect";
 import { Gateways } from "./Gateways";
 import { Accounts } from "./IscsiAccounts";
 import {
@@ -88,6 +89,9 @@ export function TargetPage({ name }: { name: string }) {
     <>
       <Action needs="operator" dialog={isStopped ? <StartTarget name={target.name} /> : <StopTarget target={target} />}>
         {isStopped ? "Start" : "Stop"}
+      </Action>
+      <Action needs="viewer" dialog={<ConnectIscsi target={target} />}>
+        Connect
       </Action>
       <Action needs="operator" dialog={<EditTarget target={target} />}>
         Access

@@ -7,6 +7,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { ConnectNvme } from "./Connect";
 import { Gateways, useGatewaysOf } from "./Gateways";
 import {
   AddNamespace,
@@ -14,6 +15,7 @@ import {
   EditSubsystem,
   RemoveNamespace,
   SetRunning,
+  SetSecrets,
   type Subsystem,
   subsystemUrl,
 } from "./nvmeDialogs";
@@ -83,6 +85,12 @@ export function SubsystemPage({ name }: { name: string }) {
       <Action needs="operator" dialog={<SetRunning subsystem={subsystem} />}>
         {subsystem.running ? "Stop" : "Start"}
       </Action>
+      <Action needs="viewer" dialog={<ConnectNvme subsystem={subsystem} />}>
+        Connect
+      </Action>
+      <Action needs="operator" dialog={<SetSecrets subsystem={subsystem} />}>
+        New secrets
+      </Action>
       <Action needs="operator" dialog={<EditSubsystem subsystem={subsystem} />}>
         Access
       </Action>
@@ -132,6 +140,7 @@ export function SubsystemPage({ name }: { name: string }) {
             NQN: <code>{subsystem.nqn}</code>,
             Serial: <code>{subsystem.serial}</code>,
             Addresses: addresses?.join(", ") || <None />,
+            Authentication: subsystem.has_secret ? "DH-HMAC-CHAP" : "None",
             "Allowed hosts":
               subsystem.allow_any_host || subsystem.hosts.length === 0
                 ? access(subsystem)

@@ -21,8 +21,8 @@ const seenTarget = (target: Target) =>
   seenAt(route`/iscsi/targets/${target.name}`, target, "iqn", "users", "allow", "insecure_allow_any");
 
 /** One of a target's two access rules. Emptying its list never switches it off: that would admit more, not fewer. */
-function useRule(before: string[] | null | undefined) {
-  const isOn = useField(before != null);
+function useRule(before: string[] | null | undefined, isOnAtFirst = before != null) {
+  const isOn = useField(isOnAtFirst);
   const text = useField(listText(before));
   const items = isOn.value ? parseList(text.value) : [];
   return {
@@ -38,14 +38,17 @@ function useRule(before: string[] | null | undefined) {
 /** Creates a target, or changes who may use one. */
 export function EditTarget({ target }: { target?: Target }) {
   const nameField = useField(target?.name ?? "");
-  const [chap, allow] = [useRule(target?.users), useRule(target?.allow)];
+  const [chap, allow] = [useRule(target?.users, !target || target.users != null), useRule(target?.allow)];
+  const sha256 = useField(target?.chap === "sha256");
+  const hash: Schemas["IscsiChapHash"] = sha256.value ? "sha256" : "any";
+  const newHash = chap.isOn.value && hash !== (target?.chap ?? "any") ? hash : undefined;
   const anyField = useField(target?.insecure_allow_any ?? false);
   const name = nameField.value;
   const hasRule = chap.isOn.value || allow.isOn.value;
   const any = !hasRule && anyField.value;
   const isNarrower =
     [chap, allow].some((rule) => rule.isSwitchedOn || rule.removed.length > 0) || (target?.insecure_allow_any && !any);
-  const options = { user: chap.added, allow: allow.added };
+  const options = { user: chap.added, chap: newHash, allow: allow.added };
   const removals = {
     "remove-user": chap.removed,
     "no-chap": chap.isSwitchedOff,
@@ -55,13 +58,14 @@ export function EditTarget({ target }: { target?: Target }) {
   };
   const command = target
     ? cairn("iscsi set", [], { target: name, ...options, ...removals })
-    : cairn("iscsi create", [], { name: name || "NAME", ...options, "insecure-allow-any": any });
+    : cairn("iscsi create", [], { name: name || "NAME", ...options, "no-chap": !chap.isOn.value, "insecure-allow-any": any });
   const run = async (headers: Precondition) => {
     if (target) {
       const body = {
         add_users: chap.added,
         remove_users: chap.removed,
         no_chap: chap.isSwitchedOff,
+        chap: newHash,
         add_allowed: allow.added,
         remove_allowed: allow.removed,
         no_allow_list: allow.isSwitchedOff,
@@ -70,9 +74,8 @@ export function EditTarget({ target }: { target?: Target }) {
       await call(api.PATCH("/iscsi/targets/{name}", { ...at(name), body, headers }));
       return `Changed the access to ${name}.`;
     }
-    await call(
-      api.POST("/iscsi/targets", { body: { name, users: chap.added, allow: allow.added, insecure_allow_any: any } }),
-    );
+    const access = { users: chap.added, no_chap: !chap.isOn.value, chap: newHash, allow: allow.added };
+    await call(api.POST("/iscsi/targets", { body: { name, ...access, insecure_allow_any: any } }));
     navigate(targetUrl(name));
     return `Created target ${name}. It is stopped.`;
   };
@@ -82,7 +85,7 @@ export function EditTarget({ target }: { target?: Target }) {
       submit={target ? "Save" : "Create"}
       blocked={
         (name === "" && "Enter a name.") ||
-        (chap.isSwitchedOn && chap.added.length === 0 && "Enter a CHAP account.") ||
+        (target && chap.isSwitchedOn && chap.added.length === 0 && "Enter a CHAP account.") ||
         (allow.isSwitchedOn && allow.added.length === 0 && "Enter an initiator.") ||
         (command === cairn("iscsi set", [], { target: name }) && "Nothing is changed yet.")
       }
@@ -94,7 +97,16 @@ export function EditTarget({ target }: { target?: Target }) {
     >
       {!target && <TextField label="Name" hint="Lowercase letters, digits, dashes and dots" {...nameField} />}
       <Checkbox label="Require CHAP" {...chap.isOn} />
-      {chap.isOn.value && <TextField label="CHAP accounts" hint="Separated by commas" {...chap.text} />}
+      {chap.isOn.value && (
+        <>
+          <TextField
+            label="CHAP accounts"
+            hint={target ? "Separated by commas" : "Separated by commas; empty for a generated one"}
+            {...chap.text}
+          />
+          <Checkbox label="Accept only SHA-256, and not MD5" {...sha256} />
+        </>
+      )}
       <Checkbox label="Admit only listed initiators" {...allow.isOn} />
       {allow.isOn.value && (
         <TextField label="Initiators" hint="Names, IP addresses or networks, separated by commas" {...allow.text} />

@@ -25,8 +25,12 @@ export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
   const nameField = useField(subsystem?.name ?? "");
   const hostsField = useField(listText(subsystem?.hosts));
   const any = useField(subsystem?.allow_any_host ?? false);
+  const mayHaveSecret = subsystem?.has_secret ?? true;
+  const secret = useField(mayHaveSecret);
   const name = nameField.value;
-  const body = { hosts: any.value ? [] : parseList(hostsField.value), allow_any_host: any.value };
+  const hosts = any.value ? [] : parseList(hostsField.value);
+  const body = { hosts, allow_any_host: any.value, no_secret: mayHaveSecret && !secret.value };
+  const unsafe = { "no-secret": body.no_secret };
   const isNarrower =
     subsystem && !any.value && (subsystem.allow_any_host || without(subsystem.hosts, body.hosts).length > 0);
   return (
@@ -37,8 +41,8 @@ export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
       loses={isNarrower && "Hosts that lose access are disconnected, and their I/O fails."}
       command={
         subsystem
-          ? cairn("nvme set", [name], { "allow-any-host": String(any.value), hosts: [body.hosts.join(",")] })
-          : cairn("nvme create", [name || "NAME"], { host: body.hosts, "allow-any-host": any.value })
+          ? cairn("nvme set", [name], { "allow-any-host": String(any.value), hosts: [hosts.join(",")], ...unsafe })
+          : cairn("nvme create", [name || "NAME"], { host: hosts, "allow-any-host": any.value, ...unsafe })
       }
       seen={subsystem && seenSubsystem(subsystem)}
       edits={subsystem && body}
@@ -50,14 +54,41 @@ export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
     >
       {!subsystem && <TextField label="Name" {...nameField} />}
       <Checkbox label="Allow any host" {...any} />
-      {any.value ? (
-        <Notice tone="warn">{OPEN_TO_ALL}</Notice>
-      ) : (
+      {any.value && !secret.value && <Notice tone="warn">{OPEN_TO_ALL}</Notice>}
+      {!any.value && (
         <TextField
           label="Allowed hosts"
           hint="NQNs, separated by commas. Without any, only loopback connections are accepted."
           {...hostsField}
         />
+      )}
+      {mayHaveSecret && <Checkbox label="Require a generated secret" {...secret} />}
+    </ActionDialog>
+  );
+}
+
+export function SetSecrets({ subsystem }: { subsystem: Subsystem }) {
+  const { name, hosts } = subsystem;
+  const host = useField("");
+  return (
+    <ActionDialog
+      title={`New secrets for ${name}`}
+      submit="Generate"
+      loses={
+        subsystem.has_secret
+          ? "A host cannot reconnect until it has its new secrets."
+          : "Connected hosts are disconnected, and their I/O fails until they have their secrets."
+      }
+      command={cairn("nvme set-secret", [name], { host: host.value })}
+      seen={seenSubsystem(subsystem, "has_secret")}
+      run={async (headers) => {
+        const body = { host: host.value || undefined };
+        await call(api.PUT("/nvme/subsystems/{name}/secret", { ...at(name), body, headers }));
+        return "Generated new secrets. Connect shows them.";
+      }}
+    >
+      {subsystem.has_secret && hosts.length > 1 && (
+        <SelectField label="Host" options={[["", "All"], ...hosts]} {...host} />
       )}
     </ActionDialog>
   );

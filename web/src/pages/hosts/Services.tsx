@@ -4,9 +4,9 @@ import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { NONE, parseList } from "../../lib/format";
-import { Action, ActionDialog } from "../../ui/dialogs";
-import { Status, type Tone } from "../../ui/display";
+import { NONE, parseList, sentence } from "../../lib/format";
+import { Action, ActionDialog, Dialog } from "../../ui/dialogs";
+import { Copyable, Notice, Status, type Tone } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
@@ -61,9 +61,14 @@ const COLUMNS: Columns<Placed> = [
 export function Services() {
   const read = () => everything((page) => api.GET("/services", page));
   const add = (
-    <Action needs="admin" dialog={<Place />}>
-      Place a service
-    </Action>
+    <>
+      <Action needs="viewer" dialog={<CaFile />}>
+        CA file
+      </Action>
+      <Action needs="admin" dialog={<Place />}>
+        Place a service
+      </Action>
+    </>
   );
   return (
     <Panel title="Placed services" aside={add}>
@@ -82,17 +87,38 @@ export function Services() {
   );
 }
 
+function CaFile() {
+  const read = () => call(api.GET("/services/certificates"));
+  return (
+    <Dialog title="CA file">
+      <p>With this file, a client trusts every console and gateway.</p>
+      <Loaded query={useLive(["services", "certificates"], ["events"], read)}>
+        {({ pem, notes, problems }) => (
+          <>
+            {[...problems, ...notes].map((text) => (
+              <Notice key={text} tone={problems.includes(text) ? "warn" : undefined}>
+                {sentence(text)}
+              </Notice>
+            ))}
+            {pem && <Copyable text={pem} />}
+          </>
+        )}
+      </Loaded>
+    </Dialog>
+  );
+}
+
 function Place() {
   const [service, host, listen, port] = [useField<Kind>("s3"), useField("all"), useField(""), useField("")];
   const [name, address, number] = [host.value.trim(), listen.value.trim(), port.value.trim()];
-  const [tls, certificate, key, domain] = [useField(false), useField(""), useField(""), useField("")];
+  const [tls, certificate, key, domain] = [useField(true), useField(""), useField(""), useField("")];
   const isS3 = service.value === "s3";
   const hasTls = service.value === "console" || (isS3 && tls.value);
   const [tls_cert, tls_key] = [certificate, key].map(({ value }) => (hasTls && value.trim()) || undefined);
   const domains = isS3 ? parseList(domain.value) : [];
   // A host that has the service keeps the options that are left empty.
   const secure = {
-    tls: (isS3 && tls.value && !tls_cert) || undefined,
+    tls: isS3 && !tls_cert ? tls.value : undefined,
     tls_cert,
     tls_key,
     domains: domains.length > 0 ? domains : undefined,
@@ -110,7 +136,7 @@ function Place() {
         hosts: name,
         listen: address,
         port: number,
-        tls: secure.tls,
+        [`tls=${secure.tls}`]: secure.tls !== undefined,
         "tls-cert": tls_cert,
         "tls-key": tls_key,
         domain: secure.domains,

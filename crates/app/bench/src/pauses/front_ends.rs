@@ -40,7 +40,7 @@ pub fn cairn(executable: &Path, words: &[&str]) -> Result<String> {
 
 impl FrontEnds {
     pub fn start(executable: &Path, dir: &Path) -> Result<Self> {
-        cairn(executable, &["iscsi", "create", "-n", "pauses", "--iqn", TARGET])?;
+        cairn(executable, &["iscsi", "create", "-n", "pauses", "--iqn", TARGET, "--no-chap"])?;
         cairn(executable, &["iscsi", "lun-add", "-t", TARGET, "--volume", ISCSI_VOLUME, "--lun", "1"])?;
         cairn(executable, &["iscsi", "start", "-t", TARGET])?;
         let mut all = Self {

@@ -5,6 +5,7 @@ mod gateway;
 mod serve;
 mod show;
 
+use super::initiator;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
@@ -14,7 +15,7 @@ use crate::units::VolumeSize;
 use anyhow::Result;
 use cairn_admin::hardening::UnsafeSetting;
 use cairn_command::facts::{Destroys, Facts, Mark};
-use cairn_iscsi::config::{self, NewLun, NewTarget, SectorFormat, TargetChange};
+use cairn_iscsi::config::{self, ChapHash, NewLun, NewTarget, SectorFormat, TargetChange};
 use cairn_service::Handle;
 use clap::{Args, Subcommand};
 
@@ -46,8 +47,10 @@ pub enum Iscsi {
         /// How many threads serve the volumes.
         #[command(flatten)]
         threads: super::nbd::threads::Threads,
+        #[command(flatten)]
+        allow_group: super::nbd::local_users::AllowGroup,
     },
-    /// Creates a stopped target and prints its IQN.
+    /// Creates a stopped target, and prints its IQN and how initiators log in.
     #[command(add = Facts::changes("POST /iscsi/targets", Destroys::Nothing))]
     Create {
         /// Name of the target: a-z, 0-9, - and .
@@ -59,9 +62,15 @@ pub enum Iscsi {
         /// Offers it only on this gateway address; may be repeated. Default: on all.
         #[arg(short = 'a', long = "address", value_name = "IP")]
         portals: Vec<String>,
-        /// Requires CHAP and accepts this account; may be repeated.
+        /// Accepts this CHAP account; may be repeated. Default: a generated one.
         #[arg(short, long = "user", value_name = "USER")]
         users: Vec<String>,
+        /// Does not require CHAP. Without an allow-list, the target is then offered only on loopback.
+        #[arg(long, conflicts_with_all = ["users", "chap"])]
+        no_chap: bool,
+        /// With `sha256`, CHAP with MD5 is refused. Default: any.
+        #[arg(long, value_name = "HASH")]
+        chap: Option<ChapHash>,
         /// Admits only this initiator name, IP address or network; may be repeated.
         #[arg(long, value_name = "INITIATOR")]
         allow: Vec<String>,
@@ -79,6 +88,9 @@ pub enum Iscsi {
     /// Shows a target with its LUNs and sessions.
     #[command(add = Facts::READS)]
     Show(TargetName),
+    /// Prints the commands that log a Linux host in, with the generated secret.
+    #[command(add = Facts::READS)]
+    Initiator(TargetName),
     /// Changes who may use a target. Sessions that are no longer admitted are closed.
     #[command(add = Facts::changes("PATCH /iscsi/targets/{name}", Destroys::Nothing))]
     Set(Set),
@@ -197,6 +209,9 @@ pub struct Set {
     /// No longer requires CHAP.
     #[arg(long, conflicts_with = "add_users")]
     no_chap: bool,
+    /// `sha256` refuses CHAP with MD5 in new logins, and `any` accepts it.
+    #[arg(long, value_name = "HASH")]
+    chap: Option<ChapHash>,
     /// Adds an initiator name, IP address or network to the allow-list; may be repeated.
     #[arg(long, value_name = "INITIATOR")]
     allow: Vec<String>,
@@ -213,7 +228,9 @@ pub struct Set {
 
 pub fn run(context: &Context, command: &Iscsi) -> Result<Report> {
     match command {
-        Iscsi::Serve { listen, threads } => serve::run(context, listen, *threads).map(Report::from),
+        Iscsi::Serve { listen, threads, allow_group } => {
+            serve::run(context, listen, *threads, allow_group.users()).map(Report::from)
+        }
         Iscsi::Account(command) => account::run(context, command),
         Iscsi::Gateway(command) => with_handle(context, async |handle| gateway::run(handle, command).await),
         Iscsi::Lun(command) => with_handle(context, async |handle| lun(handle, command).await),
@@ -236,15 +253,26 @@ async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
             luns.iter().for_each(show::kept);
             return Ok(Report::done());
         }
-        Iscsi::Create { name, iqn, portals, users, allow, insecure_allow_any } => {
-            let portals = portals.clone();
-            let users = users.clone();
-            let allow = allow.clone();
-            let iqn = iqn.clone();
-            let new =
-                NewTarget { name: name.clone(), iqn, portals, users, allow, insecure_allow_any: *insecure_allow_any };
-            let iqn = config::create_target(handle, &new).await?;
-            return Ok(Report::text(config::target(handle, name, false).await?, iqn));
+        Iscsi::Create { name, iqn, portals, users, no_chap, chap, allow, insecure_allow_any } => {
+            let new = NewTarget {
+                name: name.clone(),
+                iqn: iqn.clone(),
+                portals: portals.clone(),
+                users: users.clone(),
+                no_chap: *no_chap,
+                chap: *chap,
+                allow: allow.clone(),
+                insecure_allow_any: *insecure_allow_any,
+            };
+            config::create_target(handle, &new).await?;
+            let script = initiator::script(&config::instructions(handle, name, true).await?);
+            return Ok(Report::new(config::target(handle, name, false).await?, move |target| {
+                println!("{}", target.iqn);
+                eprintln!("{script}");
+            }));
+        }
+        Iscsi::Initiator(TargetName { target }) => {
+            return Ok(initiator::report(config::instructions(handle, target, true).await?));
         }
         Iscsi::Set(set) => {
             config::set_target(handle, &set.name.target, &set.change()).await.map(|()| &set.name.target)?
@@ -310,6 +338,7 @@ impl Set {
             add_users: self.add_users.clone(),
             remove_users: self.remove_users.clone(),
             no_chap: self.no_chap,
+            chap: self.chap,
             add_allowed: self.allow.clone(),
             remove_allowed: self.disallow.clone(),
             no_allow_list: self.no_allow_list,

@@ -12,7 +12,7 @@ use cairn_admin::access::Scope;
 use cairn_admin::billing::{self, MonthlyUsage, Sheet, UsageRequest};
 use cairn_admin::usage::TagUsage;
 use cairn_client::PATIENCE_MAX;
-use cairn_mgmt::http::server::Tls;
+use cairn_listen::Tls;
 use cairn_service::Handle;
 use cairn_types::format_size;
 use cairn_wire::mds::SessionKind;

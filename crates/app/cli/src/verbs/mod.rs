@@ -27,6 +27,7 @@ mod events;
 pub mod ha;
 pub mod hardening;
 pub mod hosts;
+mod initiator;
 pub mod inspect;
 pub mod iscsi;
 pub mod job;

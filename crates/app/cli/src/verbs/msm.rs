@@ -15,7 +15,7 @@ use cairn_bridge::manager::{
     NewRegistration, PORT_DEFAULT, PairSide, Question, WitnessEvent,
 };
 use cairn_command::facts::{Destroys, Facts, Mark};
-use cairn_mgmt::http::server::Tls;
+use cairn_listen::Tls;
 use cairn_msm::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, Manager};
 use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand};

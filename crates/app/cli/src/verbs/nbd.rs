@@ -1,12 +1,13 @@
 //! `cairn nbd serve`: volumes over the Network Block Device protocol.
 
+pub mod local_users;
 pub mod threads;
 
 use crate::context::Context;
 use crate::exit::usage;
 use crate::quote;
 use anyhow::Result;
-use cairn_admin::hardening::{Hardening, UnsafeSetting};
+use cairn_admin::hardening::UnsafeSetting;
 use cairn_attach::Sharing;
 use cairn_attach::serve::Settings;
 pub(super) use cairn_attach::serve::bind_unix;
@@ -14,10 +15,11 @@ use cairn_attach::serve::nbd::{Listener, Server};
 use cairn_client::{ClientConfig, PATIENCE_MAX};
 pub use cairn_command::address::UNIX_PATH_MAX;
 use cairn_command::facts::{Facts, Mark};
-use cairn_nbd::{SocketAccess, Tls};
+use cairn_nbd::{LocalUsers, SocketAccess, Tls};
 use cairn_service::Local;
 use cairn_wire::mds::SessionKind;
 use clap::Subcommand;
+use local_users::AllowGroup;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use threads::Threads;
@@ -37,6 +39,8 @@ pub enum NbdVerb {
         /// Listens beyond this machine although whoever reaches the port can read and write the volumes.
         #[arg(long)]
         insecure_listen: bool,
+        #[command(flatten)]
+        allow_group: AllowGroup,
         /// Do not listen on TCP at all.
         #[arg(long)]
         no_tcp: bool,
@@ -87,6 +91,7 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
         read_only,
         threads,
         insecure_listen,
+        allow_group,
         ..
     } = verb;
     if *no_tcp && unix.is_none() {
@@ -107,13 +112,10 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let threads = threads.at_most(volumes.len());
     threads.run(&config, async |client, threads| {
         let local = Local { cluster: cairn_export::attach(&client), client };
-        if !addrs.is_empty() && !requires_certificates(verb) {
-            let store = cairn_hosts::store(&local);
-            if !insecure_listen {
-                Hardening::read(&store).await?.check(UnsafeSetting::NBD_TCP)?;
-            }
-            super::hardening::warn(&store, UnsafeSetting::NBD_TCP).await;
+        if *insecure_listen && !addrs.is_empty() && !requires_certificates(verb) {
+            super::hardening::warn(&cairn_hosts::store(&local), UnsafeSetting::NBD_TCP).await;
         }
+        let serves_all = *insecure_listen || requires_certificates(verb);
         let tls = tls_of(verb)?;
         if tls.is_some() {
             announce_certificate(&local, &addrs);
@@ -125,6 +127,7 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
             addrs: &addrs,
             unix: unix.clone(),
             tls,
+            local_users: if serves_all { LocalUsers::All } else { allow_group.users() },
             on_listening: &|listener| volumes.iter().for_each(|name| eprintln!("serving {}", uri(&listener, name))),
             on_ready: crate::readiness::report_serving,
             catch_stop: || Ok(Box::pin(catch_stop_signal()?)),

@@ -1,5 +1,6 @@
 //! `cairn nfs …`: NFS exports, and the server that serves them.
 
+use super::nbd::local_users::AllowGroup;
 use super::nbd::stop_signal;
 use super::nfs_clients::{self, ClientCommand};
 use crate::context::{Context, block_on_config};
@@ -41,6 +42,8 @@ pub enum NfsCommand {
         /// the same name. Default: made of this host and the address.
         #[arg(long, overrides_with = "name")]
         name: Option<String>,
+        #[command(flatten)]
+        allow_group: AllowGroup,
     },
 }
 
@@ -114,8 +117,8 @@ impl ExportArgs {
 
 /// Runs one of them.
 pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
-    let (listen, name) = match command {
-        NfsCommand::Serve { listen, name } => (listen, name),
+    let (listen, name, allow_group) = match command {
+        NfsCommand::Serve { listen, name, allow_group } => (listen, name, allow_group),
         NfsCommand::Client(command) => return nfs_clients::run(context, command),
         NfsCommand::Export(command) => {
             return context
@@ -131,7 +134,7 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
     cairn_target::ForwardPorts::of_process()?;
     block_on_config(config.clone(), async |client| {
         let backend = ClientBackend::new(client.clone()).sharing(config, own_ip);
-        serve(client, backend, &addresses, name_at).await.map(Report::from)
+        serve(client, backend, &addresses, allow_group.users(), name_at).await.map(Report::from)
     })
 }
 
@@ -183,6 +186,7 @@ async fn serve(
     client: LocalClient,
     backend: ClientBackend,
     addresses: &[SocketAddr],
+    local_users: cairn_listen::LocalUsers,
     name_at: impl Fn(SocketAddr) -> String,
 ) -> Result<()> {
     // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
@@ -210,7 +214,7 @@ async fn serve(
     let stopped = tokio::select! {
         biased;
         stopped = stop => stopped,
-        () = server.run(listeners) => Ok(()),
+        () = server.run(listeners, local_users) => Ok(()),
     };
     server.stop().await;
     client.revoked().map_or(stopped, |session| Err(MdsError::SessionRevoked(session).into()))

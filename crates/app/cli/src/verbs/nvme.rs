@@ -8,6 +8,8 @@ use cairn_admin::hardening::UnsafeSetting;
 use cairn_command::facts::{Destroys, Facts};
 pub use members::{HostCommand, NamespaceCommand};
 
+use super::initiator;
+use super::nbd::local_users::AllowGroup;
 use super::nbd::stop_signal;
 use super::nbd::threads::{self, Threads};
 use crate::context::Context;
@@ -15,7 +17,7 @@ use crate::table::print_table;
 use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
-use cairn_nvme::config::{self, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_nvme::config::{self, NewSecret, NewSubsystem, Subsystem, SubsystemChange};
 use cairn_nvme::{Follower, PORT_DEFAULT, Server, ServerConfig};
 use cairn_service::{Handle, Local, VolumeThreads};
 use cairn_target::GatewayOptions;
@@ -23,6 +25,7 @@ use cairn_types::format_size;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::Subcommand;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -32,7 +35,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 /// What `cairn nvme` does. A subsystem is given by its name or its NQN.
 #[derive(Subcommand, Debug)]
 pub enum Action {
-    /// Creates a subsystem, which is stopped until `start`.
+    /// Creates a subsystem, which is stopped until `start`, and prints how hosts connect with their secrets.
     #[command(add = Facts::changes("POST /nvme/subsystems", Destroys::Nothing))]
     Create {
         /// A name that begins with `nqn.` is also the NQN; otherwise the NQN is generated.
@@ -40,9 +43,12 @@ pub enum Action {
         /// NQN of a host that may connect; several allowed. Without any, only loopback connections are accepted.
         #[arg(long = "host", value_name = "NQN", value_delimiter = ',')]
         hosts: Vec<String>,
-        /// Lets whoever reaches a gateway read and write the volumes.
+        /// Admits any host NQN from any address. All hosts then share one secret.
         #[arg(long, conflicts_with = "hosts")]
         allow_any_host: bool,
+        /// Hosts need no secret, so whoever claims an allowed NQN can read and write the volumes.
+        #[arg(long)]
+        no_secret: bool,
         /// Starts the subsystem at once.
         #[arg(long)]
         start: bool,
@@ -65,12 +71,39 @@ pub enum Action {
     Set {
         /// The subsystem.
         name: String,
-        /// Whether whoever reaches a gateway may read and write the volumes.
+        /// Whether any host NQN is admitted, from any address.
         #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         allow_any_host: Option<bool>,
         /// Replaces the allowed hosts; an empty value removes all.
         #[arg(long, group = "change", value_name = "NQN", value_delimiter = ',')]
         hosts: Option<Vec<String>>,
+        /// Deletes the secrets, so that hosts need none.
+        #[arg(long, group = "change")]
+        no_secret: bool,
+    },
+    /// Gives hosts new secrets, which apply to new connections. The first secrets of a subsystem disconnect its hosts.
+    #[command(add = Facts::changes("PUT /nvme/subsystems/{name}/secret", Destroys::Nothing))]
+    SetSecret {
+        /// The subsystem.
+        name: String,
+        /// The allowed host that gets them. Default: all.
+        #[arg(long, value_name = "NQN")]
+        host: Option<String>,
+        /// File with the host's secret, as `nvme gen-dhchap-key` prints it. Default: a generated one.
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
+        /// File with the secret that the gateways prove to the host. Default: a generated one.
+        #[arg(long, value_name = "FILE")]
+        controller_secret_file: Option<PathBuf>,
+    },
+    /// Prints the commands that connect a Linux host, with its secrets.
+    #[command(add = Facts::READS)]
+    Initiator {
+        /// The subsystem.
+        name: String,
+        /// The allowed host. Default: each.
+        #[arg(long, value_name = "NQN")]
+        host: Option<String>,
     },
     /// Makes all gateways serve a subsystem.
     #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}", Destroys::Nothing))]
@@ -111,12 +144,14 @@ pub enum Action {
         /// How many threads serve the volumes.
         #[command(flatten)]
         threads: Threads,
+        #[command(flatten)]
+        allow_group: AllowGroup,
     },
 }
 
 /// Runs one of them.
 pub fn run(context: &Context, command: &Action) -> Result<Report> {
-    let Action::Serve { listen, threads } = command else {
+    let Action::Serve { listen, threads, allow_group } = command else {
         return context
             .with_cluster(async |client, cluster| configure(&Handle::attach(client, cluster), cluster, command).await);
     };
@@ -125,25 +160,48 @@ pub fn run(context: &Context, command: &Action) -> Result<Report> {
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nvme")? };
     let own_ip = context.own_ip()?;
     threads
-        .run(&config, async |client, threads| serve(client, &config, threads, &addresses, own_ip).await)
+        .run(&config, async |client, threads| {
+            serve(client, &config, threads, &addresses, own_ip, allow_group.users()).await
+        })
         .map(Report::from)
 }
 
 async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Result<Report> {
     let running = |running| SubsystemChange { running: Some(running), ..SubsystemChange::default() };
     let subsystem = match command {
-        Action::Create { name, hosts, allow_any_host, start } => {
-            let name = name.clone();
-            let hosts = hosts.clone();
-            config::create(handle, &NewSubsystem { name, hosts, allow_any_host: *allow_any_host, running: *start })
-                .await?
+        Action::Create { name, hosts, allow_any_host, no_secret, start } => {
+            let new = NewSubsystem {
+                name: name.clone(),
+                hosts: hosts.clone(),
+                allow_any_host: *allow_any_host,
+                no_secret: *no_secret,
+                running: *start,
+            };
+            config::create(handle, &new).await?
+        }
+        Action::SetSecret { name, host, secret_file, controller_secret_file } => {
+            let read = |file: &Option<PathBuf>| file.as_deref().map(crate::input::secret).transpose();
+            let new = NewSecret {
+                host: host.clone(),
+                secret: read(secret_file)?,
+                controller_secret: read(controller_secret_file)?,
+            };
+            let subsystem = config::set_secret(handle, name, &new).await?;
+            return report_with_logins(handle, subsystem, host.as_slice()).await;
+        }
+        Action::Initiator { name, host } => {
+            return instructions(handle, name, host.as_slice()).await.map(initiator::report);
         }
         Action::List { name: Some(name) } | Action::Show { name } => config::get(handle, name).await?,
         Action::List { name: None } => return Ok(Report::new(config::list(handle).await?, |all| print_list(&all))),
-        Action::Set { name, allow_any_host, hosts } => {
+        Action::Set { name, allow_any_host, hosts, no_secret } => {
             let hosts = hosts.as_ref().map(|hosts| hosts.iter().filter(|host| !host.is_empty()).cloned().collect());
-            config::update(handle, name, &SubsystemChange { running: None, allow_any_host: *allow_any_host, hosts })
-                .await?
+            config::update(
+                handle,
+                name,
+                &SubsystemChange { running: None, allow_any_host: *allow_any_host, hosts, no_secret: *no_secret },
+            )
+            .await?
         }
         Action::Start { name } => config::update(handle, name, &running(true)).await?,
         Action::Stop { name } => config::update(handle, name, &running(false)).await?,
@@ -153,10 +211,29 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
         Action::Gateway(command) => return gateway::run(handle, command).await,
         Action::Serve { .. } => unreachable!("`run` serves"),
     };
-    if matches!(command, Action::Start { .. } | Action::Create { start: true, .. }) {
+    if subsystem.running && !subsystem.has_secret && !matches!(command, Action::List { .. } | Action::Show { .. }) {
         super::hardening::warn(&handle.store(), UnsafeSetting::NVME).await;
     }
-    Ok(report(subsystem))
+    match command {
+        Action::Create { .. } => report_with_logins(handle, subsystem, &[]).await,
+        _ => Ok(report(subsystem)),
+    }
+}
+
+/// For the given hosts, or without any for all.
+async fn instructions(handle: &Handle, name: &str, hosts: &[String]) -> Result<cairn_target::Instructions> {
+    let mut all = config::instructions(handle, name, true).await?;
+    all.logins.retain(|login| hosts.is_empty() || login.name.as_ref().is_none_or(|name| hosts.contains(name)));
+    anyhow::ensure!(!all.logins.is_empty(), "subsystem {name} does not allow that host");
+    Ok(all)
+}
+
+async fn report_with_logins(handle: &Handle, subsystem: Subsystem, hosts: &[String]) -> Result<Report> {
+    let script = initiator::script(&instructions(handle, &subsystem.name, hosts).await?);
+    Ok(Report::new(subsystem, move |it| {
+        print_subsystem(&it);
+        eprintln!("\n{script}");
+    }))
 }
 
 fn report(subsystem: Subsystem) -> Report {
@@ -186,6 +263,7 @@ fn print_list(subsystems: &[Subsystem]) {
 fn print_subsystem(subsystem: &Subsystem) {
     println!("name   {}\nnqn    {}\nstate  {}", subsystem.name, subsystem.nqn, state(subsystem));
     println!("hosts  {}", access(subsystem, subsystem.hosts.join("\n       ")));
+    println!("secret {}", if subsystem.has_secret { "DH-HMAC-CHAP" } else { "none" });
     let rows = subsystem.namespaces.iter().map(|it| {
         let size = it.size.map_or("-".to_owned(), |size| format_size(size).to_string());
         let volume = it.volume.clone().unwrap_or_else(|| format!("(volume {} was deleted)", it.volume_id));
@@ -204,6 +282,7 @@ async fn serve(
     threads: &VolumeThreads,
     addresses: &[SocketAddr],
     own_ip: IpAddr,
+    local_users: cairn_listen::LocalUsers,
 ) -> Result<()> {
     // The first poll installs the handlers: whoever sees the gateway listen can stop it cleanly.
     let mut stop = std::pin::pin!(stop_signal());
@@ -229,7 +308,7 @@ async fn serve(
         cairn_env_real::spawn_local(start.announce(address));
     }
     tokio::task::spawn_local(cairn_service::duty::publish(handle.store(), "nvme"));
-    let server = Server::new(ServerConfig { port: gateway.port(), ..ServerConfig::default() });
+    let server = Server::new(ServerConfig { port: gateway.port(), local_users, ..ServerConfig::default() });
     let follower = Follower::start(server.clone(), gateway.clone(), &handle).await?;
     for listener in listeners {
         eprintln!("serving NVMe/TCP on {}", listener.local_addr()?);

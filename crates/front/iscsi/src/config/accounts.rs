@@ -2,6 +2,7 @@
 
 use super::records::{Account, Mutual, Secret};
 use super::{Configuration, change, exists, invalid, not_found};
+use base64::prelude::{BASE64_URL_SAFE, Engine};
 use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
 use cairn_macros::boxed;
 use cairn_service::{Error, Handle};
@@ -57,6 +58,16 @@ fn check(account: &Account) -> Result<(), Error> {
 }
 
 impl Configuration {
+    /// Adds an account with a random secret for a new target, and returns its user.
+    pub(super) fn generate_account(&mut self, target: &str) -> String {
+        let mut names = (1..).map(|number| if number == 1 { target.to_owned() } else { format!("{target}-{number}") });
+        let user = names.find(|name| !self.accounts.contains_key(name)).expect("the accounts are finite");
+        // Windows takes 16 characters, which hold 96 bits.
+        let secret = Secret(BASE64_URL_SAFE.encode(cairn_env_real::random_bytes::<12>()));
+        self.accounts.insert(user.clone(), Account { user: user.clone(), secret, mutual: None });
+        user
+    }
+
     pub(super) fn account_info(&self, user: &str) -> Result<AccountInfo, Error> {
         let account = self.accounts.get(user).ok_or_else(|| not_found(format!("CHAP account {user:?}")))?;
         let targets = self.targets.values().filter(|target| target.users.iter().flatten().any(|it| it == user));
@@ -116,6 +127,7 @@ pub async fn delete_account(handle: &Handle, user: &str, force: bool) -> Result<
             )));
         }
         config.accounts.remove(user);
+        config.targets.values_mut().for_each(|target| _ = target.own_account.take_if(|own| own == user));
         config.targets.values_mut().flat_map(|it| &mut it.users).for_each(|users| users.retain(|it| it != user));
         Ok(())
     })

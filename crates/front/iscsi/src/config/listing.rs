@@ -2,7 +2,7 @@
 
 use super::records::{GATEWAYS, GatewayStatus, Lun, TARGETS, Target};
 use super::targets::find_volume;
-use super::{Configuration, Scope, SectorFormat, SessionInfo, not_found, read_all};
+use super::{ChapHash, Configuration, Scope, SectorFormat, SessionInfo, not_found, read_all};
 use cairn_macros::boxed;
 use cairn_service::{Error, Handle, Local, Store};
 use cairn_target::Port;
@@ -84,6 +84,8 @@ pub struct TargetInfo {
     pub addresses: Vec<PortalInfo>,
     /// The CHAP accounts that it accepts; none if it does not require CHAP.
     pub users: Option<Vec<String>>,
+    /// The hashes that CHAP may use.
+    pub chap: ChapHash,
     /// Its allow-list; none if it has none.
     pub allow: Option<Vec<String>>,
     /// It is offered beyond loopback even without CHAP or an allow-list.
@@ -176,9 +178,10 @@ impl Gateways {
             portals: target.portals.iter().map(ToString::to_string).collect(),
             addresses,
             users: target.users.clone(),
+            chap: if target.requires_sha256 { ChapHash::Sha256 } else { ChapHash::Any },
             allow: target.allow.as_ref().map(|list| list.iter().map(ToString::to_string).collect()),
             insecure_allow_any: target.insecure_allow_any,
-            loopback_only: target.users.is_none() && target.allow.is_none() && !target.insecure_allow_any,
+            loopback_only: target.is_loopback_only(),
             luns,
             sessions: sessions.filter(|session| session.target == target.iqn).cloned().collect(),
         })

@@ -6,6 +6,7 @@
 
 mod accounts;
 mod gateways;
+mod instructions;
 mod listing;
 pub(crate) mod records;
 mod targets;
@@ -13,11 +14,12 @@ mod targets;
 pub use crate::server::{SectorFormat, SessionInfo};
 pub use accounts::{AccountChange, AccountInfo, accounts, create_account, delete_account, set_account};
 pub use gateways::{GatewayInfo, delete_gateway, gateways};
+pub use instructions::instructions;
 pub use listing::{LunInfo, PortalInfo, TargetInfo, TargetStatus, lun, target, targets, unserved};
 pub use records::{Account, Mutual, Secret};
 pub use targets::{
-    NewLun, NewTarget, TargetChange, add_lun, create_target, delete_lun, delete_target, ensure_exported, grow_lun,
-    set_target, start_target, stop_target,
+    ChapHash, NewLun, NewTarget, TargetChange, add_lun, create_target, delete_lun, delete_target, ensure_exported,
+    grow_lun, set_target, start_target, stop_target,
 };
 
 use cairn_records::iscsi::is_iscsi_name;

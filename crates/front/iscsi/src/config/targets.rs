@@ -11,11 +11,12 @@ use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
 use cairn_stdx::ColdSort;
+use cairn_types::Level;
 use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsRequest, VolumeInfo};
-use serde::Deserialize;
+use cairn_wire::mds::{MdsRequest, VolumeInfo, ask};
+use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -27,6 +28,39 @@ pub(super) const NAME_SIZE_MAX: usize = 63;
 const ENTRIES_MAX: usize = 1024;
 /// Gateways report a logout a moment after it happened.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
+
+/// Earlier gateways know only MD5.
+const SHA256_LEVEL: Level = Level(7);
+
+/// The hashes that CHAP may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = IscsiChapHash)]
+#[serde(rename_all = "lowercase")]
+pub enum ChapHash {
+    /// SHA-256 if the initiator offers it, and otherwise MD5.
+    Any,
+    /// Only SHA-256.
+    Sha256,
+}
+
+impl std::str::FromStr for ChapHash {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.to_ascii_lowercase().as_str() {
+            "any" => Ok(Self::Any),
+            "sha256" | "sha-256" => Ok(Self::Sha256),
+            _ => Err("the hash is sha256 or any"),
+        }
+    }
+}
+
+async fn check_hash(handle: &Handle, hash: Option<ChapHash>) -> Result<(), Error> {
+    if hash == Some(ChapHash::Sha256) && handle.ask(ask::Levels).await?.cluster < SHA256_LEVEL {
+        return Err(refused("SHA-256 needs a finished upgrade; run `cairn upgrade --finalize`".to_owned()));
+    }
+    Ok(())
+}
 
 /// A target to create. It starts out stopped.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -40,13 +74,18 @@ pub struct NewTarget {
     /// The gateway IP addresses on which it is offered; all by default.
     #[serde(default)]
     pub portals: Vec<String>,
-    /// CHAP accounts. With any, the target requires CHAP.
+    /// CHAP accounts. By default, one is generated, which is deleted with the target.
     #[serde(default)]
     pub users: Vec<String>,
+    /// Does not require CHAP.
+    #[serde(default)]
+    pub no_chap: bool,
+    /// The hashes that CHAP may use; any by default.
+    pub chap: Option<ChapHash>,
     /// Initiator names, IP addresses and networks. With any, an initiator must match one.
     #[serde(default)]
     pub allow: Vec<String>,
-    /// Offers it beyond loopback even without CHAP or an allow-list.
+    /// Generates no account, and offers it beyond loopback even without CHAP or an allow-list.
     #[serde(default)]
     pub insecure_allow_any: bool,
 }
@@ -64,6 +103,8 @@ pub struct TargetChange {
     pub remove_users: Vec<String>,
     /// No longer requires CHAP.
     pub no_chap: bool,
+    /// The hashes that CHAP may use in new logins.
+    pub chap: Option<ChapHash>,
     /// Adds initiator names, IP addresses or networks to the allow-list, and switches it on.
     pub add_allowed: Vec<String>,
     /// Removes entries from the allow-list. An empty list admits nobody.
@@ -146,6 +187,7 @@ impl Configuration {
         let added = parse(&edit.add_allowed)?;
         let removed = parse(&edit.remove_allowed)?;
         edit_list(&mut target.allow, added, removed, edit.no_allow_list, "allow-list")?;
+        target.requires_sha256 = edit.chap.map_or(target.requires_sha256, |hash| hash == ChapHash::Sha256);
         target.insecure_allow_any = edit.insecure_allow_any.unwrap_or(target.insecure_allow_any);
         Ok(())
     }
@@ -226,15 +268,27 @@ async fn iqn_of(handle: &Handle, name: &str, iqn: Option<&str>) -> Result<String
 #[boxed]
 pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, Error> {
     let iqn = iqn_of(handle, &new.name, new.iqn.as_deref()).await?;
+    check_hash(handle, new.chap).await?;
     let edit = TargetChange {
         portals: Some(new.portals.clone()),
         add_users: new.users.clone(),
+        no_chap: new.no_chap,
+        chap: new.chap,
         add_allowed: new.allow.clone(),
         insecure_allow_any: Some(new.insecure_allow_any),
         ..TargetChange::default()
     };
-    change(handle, |config| config.insert_target(&new.name, &iqn).and_then(|()| config.edit_target(&new.name, &edit)))
-        .await?;
+    change(handle, |config| {
+        config.insert_target(&new.name, &iqn)?;
+        if new.users.is_empty() && !new.no_chap && !new.insecure_allow_any {
+            let user = config.generate_account(&new.name);
+            let target = config.target(&new.name)?;
+            target.users = Some(vec![user.clone()]);
+            target.own_account = Some(user);
+        }
+        config.edit_target(&new.name, &edit)
+    })
+    .await?;
     Ok(iqn)
 }
 
@@ -244,6 +298,7 @@ pub async fn set_target(handle: &Handle, name: &str, edit: &TargetChange) -> Res
     if edit.no_chap {
         Hardening::read(&handle.store()).await?.check(UnsafeSetting::ISCSI_NO_CHAP)?;
     }
+    check_hash(handle, edit.chap).await?;
     change_in(handle, Scope::Target(name), |config| config.edit_target(name, edit)).await
 }
 
@@ -283,12 +338,19 @@ pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(),
 #[boxed]
 pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     keep_sector_sizes(handle, name, None).await?;
-    change_in(handle, Scope::Target(name), |config| {
-        let Target { name, started, .. } = config.target(name)?.clone();
+    // Other targets may accept its account too.
+    let has_account =
+        Configuration::read(&handle.store(), Scope::Target(name)).await?.target(name)?.own_account.is_some();
+    change_in(handle, if has_account { Scope::All } else { Scope::Target(name) }, |config| {
+        let Target { name, started, own_account, .. } = config.target(name)?.clone();
         if started && !force {
             return Err(Error::in_use(format!("target {name} is started; stop it first, or force the deletion")));
         }
         config.targets.remove(&name);
+        let is_unused = |user: &String| has_account && config.account_info(user).is_ok_and(|it| it.targets.is_empty());
+        if let Some(user) = own_account.filter(is_unused) {
+            config.accounts.remove(&user);
+        }
         Ok(())
     })
     .await

@@ -1,6 +1,6 @@
 //! Who may use a target.
 
-use cairn_iscsi_proto::{Account, LoginError};
+use cairn_iscsi_proto::{Account, Chap, LoginError};
 pub use cairn_records::iscsi::Allowed;
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 pub(crate) struct Ends {
     pub local: SocketAddr,
     pub peer: SocketAddr,
+    /// The peer is a user of this host who needs a secret.
+    pub is_stranger: bool,
 }
 
 impl Ends {
@@ -26,6 +28,8 @@ pub struct Rules {
     pub allow: Option<Vec<Allowed>>,
     /// With a list, an initiator must pass CHAP with one of its accounts.
     pub accounts: Option<Vec<Account>>,
+    /// CHAP with MD5 is refused.
+    pub requires_sha256: bool,
     /// Without either list, the target is offered beyond loopback all the same.
     pub insecure_allow_any: bool,
 }
@@ -39,12 +43,23 @@ impl Rules {
     pub(crate) fn admit(&self, initiator: &str, ends: Ends) -> Result<(), LoginError> {
         let refusal = match &self.allow {
             _ if !self.is_offered_on(ends.local.ip()) => "the target is not offered on this portal",
+            _ if ends.is_stranger && self.accounts.is_none() && !self.insecure_allow_any => {
+                "without CHAP, a local user must be root, the gateway's user or in its --allow-group"
+            }
             Some(list) if list.iter().any(|entry| entry.matches(initiator, ends.peer.ip())) => return Ok(()),
             Some(_) => "the initiator is not on the target's allow-list",
             None if self.accounts.is_some() || self.insecure_allow_any || ends.is_loopback() => return Ok(()),
             None => "a target without CHAP or an allow-list is offered only on loopback; see `cairn iscsi set --help`",
         };
         Err(LoginError::Forbidden(refusal))
+    }
+
+    pub(crate) fn chap(&self) -> Chap {
+        match self.accounts {
+            None => Chap::Optional,
+            Some(_) if self.requires_sha256 => Chap::RequiredWithSha256,
+            Some(_) => Chap::Required,
+        }
     }
 
     pub(crate) fn account(&self, user: &str) -> Option<&Account> {
@@ -58,7 +73,7 @@ mod tests {
 
     fn admits(rules: &Rules, initiator: &str, local: &str, peer: &str) -> bool {
         let address = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 3260);
-        rules.admit(initiator, Ends { local: address(local), peer: address(peer) }).is_ok()
+        rules.admit(initiator, Ends { local: address(local), peer: address(peer), is_stranger: false }).is_ok()
     }
 
     #[test]
@@ -73,6 +88,16 @@ mod tests {
         assert!(!remote(Rules { allow: Some(Vec::new()), insecure_allow_any: true, ..Rules::default() }));
         let portals = vec!["192.0.2.2".parse().unwrap()];
         assert!(!remote(Rules { portals, insecure_allow_any: true, ..Rules::default() }));
+    }
+
+    #[test]
+    fn a_local_stranger_needs_chap_even_with_an_allowed_address() {
+        let address = "127.0.0.1:3260".parse().unwrap();
+        let admits =
+            |rules: Rules| rules.admit("iqn.a", Ends { local: address, peer: address, is_stranger: true }).is_ok();
+        assert!(!admits(Rules::default()));
+        assert!(!admits(Rules { allow: Some(vec!["127.0.0.1".parse().unwrap()]), ..Rules::default() }));
+        assert!(admits(Rules { accounts: Some(Vec::new()), ..Rules::default() }));
     }
 
     #[test]

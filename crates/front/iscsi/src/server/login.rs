@@ -5,7 +5,7 @@ use super::connection::{Connection, Ending};
 use super::{Shared, socket};
 use cairn_env_real::panics::isolate;
 use cairn_iscsi_proto::pdu::{HEADER_SIZE, Header};
-use cairn_iscsi_proto::{Account, Established, Gate, Login, LoginError, Step};
+use cairn_iscsi_proto::{Account, Chap, Established, Gate, Login, LoginError, Step};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +22,7 @@ struct Door<'a> {
 }
 
 impl Gate for Door<'_> {
-    fn admit(&self, initiator: &str, target: &str) -> Result<bool, LoginError> {
+    fn admit(&self, initiator: &str, target: &str) -> Result<Chap, LoginError> {
         let targets = self.server.targets.borrow();
         let rules = &targets.get(target).ok_or(LoginError::NotFound)?.rules;
         rules.admit(initiator, self.ends)?;
@@ -32,7 +32,7 @@ impl Gate for Door<'_> {
         if sessions.len() >= self.server.limits.sessions_max + usize::from(has_session()) {
             return Err(LoginError::OutOfResources);
         }
-        Ok(rules.accounts.is_some())
+        Ok(rules.chap())
     }
 
     fn account(&self, target: Option<&str>, user: &str) -> Option<Account> {
@@ -44,7 +44,7 @@ impl Gate for Door<'_> {
 
 /// Starts the task of an accepted connection.
 pub(super) fn start(server: &Rc<Shared>, stream: TcpStream) {
-    let Ok(ends) = socket::prepare(&stream) else { return };
+    let Ok(ends) = socket::prepare(&stream, server.limits.local_users) else { return };
     let id = server.connection_count.replace(server.connection_count.get() + 1);
     let close = Rc::new(Notify::new());
     evict_if_full(server);

@@ -17,6 +17,7 @@ pub use lun::{LunSpec, SectorFormat};
 
 use access::Ends;
 use cairn_iscsi_proto::{Advertised, Budget};
+use cairn_listen::LocalUsers;
 use connection::{Connection, Ending};
 use lun::Lun;
 use serde::{Deserialize, Serialize};
@@ -46,11 +47,19 @@ pub struct Limits {
     pub login_timeout: Duration,
     /// Bytes of data that all sessions may hold before each is limited to one command.
     pub memory_size: usize,
+    /// Who may use a target without CHAP from this host.
+    pub local_users: LocalUsers,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { sessions_max: 4096, pending_max: 2048, login_timeout: Duration::from_secs(15), memory_size: 1 << 30 }
+        Self {
+            sessions_max: 4096,
+            pending_max: 2048,
+            login_timeout: Duration::from_secs(15),
+            memory_size: 1 << 30,
+            local_users: LocalUsers::default(),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::access::Ends;
 use cairn_iscsi_proto::Session;
 use cairn_iscsi_proto::limits::HEADER_SIZE_MAX;
+use cairn_listen::LocalUsers;
 use futures::FutureExt;
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
@@ -23,13 +24,14 @@ const SLICES_MAX: usize = 64;
 
 const _: () = assert!(INPUT_SIZE >= HEADER_SIZE_MAX, "the session must always be able to go on");
 
-pub(super) fn prepare(stream: &TcpStream) -> io::Result<Ends> {
+pub(super) fn prepare(stream: &TcpStream, local_users: LocalUsers) -> io::Result<Ends> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL))?;
     socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-    Ok(Ends { local: canonical(stream.local_addr()?), peer: canonical(stream.peer_addr()?) })
+    let is_stranger = local_users.check(stream).is_err();
+    Ok(Ends { is_stranger, local: canonical(stream.local_addr()?), peer: canonical(stream.peer_addr()?) })
 }
 
 /// Sends until the output is empty. A full socket is the error `WouldBlock`.

@@ -16,6 +16,7 @@ pub(crate) fn new_subsystem(name: &str) -> SubsystemRecord {
         hosts: BTreeSet::new(),
         namespaces: Vec::new(),
         last_namespace_id: 0,
+        has_secret: false,
     }
 }
 

@@ -157,7 +157,7 @@ pub fn status<T>(outcome: Result<T, Error>) -> Status {
     match outcome {
         Ok(_) => Status::SUCCESS,
         Err(Error::Status(status)) => status,
-        Err(Error::Io(error)) => panic!("the connection failed: {error}"),
+        Err(error) => panic!("the connection failed: {error}"),
     }
 }
 

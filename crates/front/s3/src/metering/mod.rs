@@ -5,16 +5,15 @@
 mod access_log;
 mod body;
 mod counters;
-mod receive_window;
 
 pub use access_log::AccessLog;
 pub use body::{Direction, MeteredBody};
 pub use counters::Accounts;
-pub use receive_window::ReceiveWindow;
 
 use crate::call::header;
 use crate::error::Result;
 use access_log::Entry;
+use cairn_listen::ReceiveWindow;
 use cairn_objects::Objects;
 use cairn_objects::billing::traffic::Counter;
 use cairn_objects::catalog::User;

@@ -1,11 +1,10 @@
-//! CHAP with MD5, in one direction or both (RFC 1994; RFC 7143, section 12.1.3).
+//! CHAP with SHA-256 or MD5, in one direction or both (RFC 1994; RFC 7143, section 12.1.3).
 
 use super::LoginError;
 use crate::text::{self, Pairs};
 use md5::{Digest, Md5};
+use sha2::Sha256;
 
-/// The value of `CHAP_A` for MD5.
-pub(super) const MD5: &str = "5";
 const CHALLENGE_SIZE_MAX: usize = 1024;
 
 /// A CHAP secret. It has no `Display`, and its `Debug` hides it.
@@ -34,19 +33,52 @@ pub struct Account {
     pub target: Option<Credentials>,
 }
 
-/// The answer to a challenge.
-pub fn chap_response(id: u8, secret: &[u8], challenge: &[u8]) -> [u8; 16] {
-    Md5::new().chain_update([id]).chain_update(secret).chain_update(challenge).finalize().into()
+/// What a target requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chap {
+    Optional,
+    Required,
+    RequiredWithSha256,
+}
+
+/// By its value of `CHAP_A`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Algorithm {
+    Md5 = 5,
+    Sha256 = 7,
+}
+
+impl Algorithm {
+    /// The stronger of those in the value of `CHAP_A`.
+    pub(super) fn choose(offered: &str, required: Chap) -> Result<Self, LoginError> {
+        let is_offered = |algorithm: &Self| text::offers(offered, &(*algorithm as u8).to_string());
+        match [Self::Sha256, Self::Md5].into_iter().find(is_offered) {
+            Some(Self::Md5) if required == Chap::RequiredWithSha256 => {
+                Err(LoginError::Authentication("the target requires CHAP with SHA-256"))
+            }
+            chosen => chosen.ok_or(LoginError::Authentication("the initiator offers neither SHA-256 nor MD5")),
+        }
+    }
+
+    /// The answer to a challenge.
+    pub fn response(self, id: u8, secret: &[u8], challenge: &[u8]) -> Vec<u8> {
+        let message = [&[id], secret, challenge].concat();
+        match self {
+            Self::Md5 => Md5::digest(message).to_vec(),
+            Self::Sha256 => Sha256::digest(message).to_vec(),
+        }
+    }
 }
 
 pub(super) struct Challenge {
     pub id: u8,
     pub bytes: [u8; 16],
+    pub algorithm: Algorithm,
 }
 
 impl Challenge {
     pub fn put(&self, reply: &mut Vec<u8>) {
-        text::put(reply, "CHAP_A", MD5);
+        text::put(reply, "CHAP_A", self.algorithm as u8);
         text::put(reply, "CHAP_I", self.id);
         text::put(reply, "CHAP_C", format_args!("0x{}", text::hex(&self.bytes)));
     }
@@ -55,9 +87,9 @@ impl Challenge {
     pub fn check(&self, account: &Account, pairs: &Pairs<'_>, reply: &mut Vec<u8>) -> Result<(), LoginError> {
         let failed = LoginError::Authentication;
         let response = pairs.get("CHAP_R").and_then(text::binary).ok_or(failed("CHAP_R is missing or malformed"))?;
-        let expected = chap_response(self.id, &account.initiator.secret.0, &self.bytes);
+        let expected = self.algorithm.response(self.id, &account.initiator.secret.0, &self.bytes);
         // Every byte is compared, so that the time does not tell where the first difference is.
-        let difference = response.iter().zip(expected).fold(0, |sum, (a, b)| sum | (a ^ b));
+        let difference = response.iter().zip(&expected).fold(0, |sum, (a, b)| sum | (a ^ b));
         if response.len() != expected.len() || std::hint::black_box(difference) != 0 {
             return Err(failed("the CHAP secret is wrong"));
         }
@@ -72,7 +104,11 @@ impl Challenge {
         }
         let own = account.target.as_ref().ok_or(failed("the account has no secret for mutual CHAP"))?;
         text::put(reply, "CHAP_N", &own.user);
-        text::put(reply, "CHAP_R", format_args!("0x{}", text::hex(&chap_response(id, &own.secret.0, &challenge))));
+        text::put(
+            reply,
+            "CHAP_R",
+            format_args!("0x{}", text::hex(&self.algorithm.response(id, &own.secret.0, &challenge))),
+        );
         Ok(())
     }
 }

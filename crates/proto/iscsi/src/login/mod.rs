@@ -5,7 +5,7 @@ mod parameters;
 #[cfg(test)]
 mod tests;
 
-pub use chap::{Account, Credentials, Secret, chap_response};
+pub use chap::{Account, Algorithm, Chap, Credentials, Secret};
 pub use parameters::Parameters;
 
 use crate::limits::{LOGIN_PDUS_MAX, LOGIN_SEGMENT_MAX, NAME_SIZE_MAX, SEGMENT_MAX, TEXT_SIZE_MAX, WINDOW};
@@ -43,7 +43,7 @@ pub trait Gate {
     ///
     /// # Errors
     /// The reason that the initiator is given.
-    fn admit(&self, initiator: &str, target: &str) -> Result<bool, LoginError>;
+    fn admit(&self, initiator: &str, target: &str) -> Result<Chap, LoginError>;
 
     /// The account of a user, if it is valid for the target. Discovery sessions have no target.
     fn account(&self, target: Option<&str>, user: &str) -> Option<Account>;
@@ -147,7 +147,7 @@ pub struct Login {
     session: Established,
     stage: u8,
     authentication: Authentication,
-    requires_chap: bool,
+    chap: Chap,
     has_declared: bool,
     pdu_count: u32,
     /// The text of requests with the continue flag.
@@ -161,11 +161,11 @@ impl Login {
         Self {
             portal_group,
             handle,
-            challenge: Challenge { id, bytes },
+            challenge: Challenge { id, bytes, algorithm: Algorithm::Sha256 },
             session: Established::default(),
             stage: SECURITY,
             authentication: Authentication::AwaitMethod,
-            requires_chap: false,
+            chap: Chap::Optional,
             has_declared: false,
             pdu_count: 0,
             text: Vec::new(),
@@ -266,7 +266,7 @@ impl Login {
             Some("Discovery") => {}
             Some("Normal") | None => {
                 let target = self.session.target.insert(name("TargetName")?);
-                self.requires_chap = gate.admit(&self.session.initiator, target)?;
+                self.chap = gate.admit(&self.session.initiator, target)?;
                 text::put(reply, "TargetPortalGroupTag", self.portal_group);
             }
             Some(_) => return Err(LoginError::SessionType),
@@ -285,7 +285,7 @@ impl Login {
         let failed = LoginError::Authentication;
         let methods = pairs.get("AuthMethod").filter(|_| self.stage == SECURITY);
         self.authentication = match (self.authentication, methods) {
-            (AwaitMethod, Some(methods)) if !self.requires_chap && text::offers(methods, "None") => {
+            (AwaitMethod, Some(methods)) if self.chap == Chap::Optional && text::offers(methods, "None") => {
                 text::put(reply, "AuthMethod", "None");
                 Passed
             }
@@ -294,13 +294,11 @@ impl Login {
                 AwaitAlgorithm
             }
             (AwaitMethod, None) if self.stage == SECURITY && !wants_transit => AwaitMethod,
-            (AwaitMethod, _) if self.requires_chap => return Err(failed("the target requires CHAP")),
+            (AwaitMethod, _) if self.chap != Chap::Optional => return Err(failed("the target requires CHAP")),
             (AwaitMethod, Some(_)) => return Err(failed("no offered method is supported")),
             (AwaitMethod, None) | (Passed, _) => Passed,
             (AwaitAlgorithm, _) => {
-                if !pairs.get("CHAP_A").is_some_and(|algorithms| text::offers(algorithms, chap::MD5)) {
-                    return Err(failed("the initiator does not offer CHAP with MD5"));
-                }
+                self.challenge.algorithm = Algorithm::choose(pairs.get("CHAP_A").unwrap_or_default(), self.chap)?;
                 self.challenge.put(reply);
                 AwaitResponse
             }

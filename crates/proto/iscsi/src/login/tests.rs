@@ -10,10 +10,11 @@ const CHALLENGE: [u8; 16] = [7; 16];
 struct Targets;
 
 impl Gate for Targets {
-    fn admit(&self, _: &str, target: &str) -> Result<bool, LoginError> {
+    fn admit(&self, _: &str, target: &str) -> Result<Chap, LoginError> {
         match target {
-            "iqn.open" => Ok(false),
-            "iqn.chap" => Ok(true),
+            "iqn.open" => Ok(Chap::Optional),
+            "iqn.chap" => Ok(Chap::Required),
+            "iqn.sha" => Ok(Chap::RequiredWithSha256),
             _ => Err(LoginError::NotFound),
         }
     }
@@ -47,8 +48,8 @@ fn chap(user: &str, secret: &str, more: &str) -> (Header, String, Step) {
     let (response, text, _) =
         send(&mut login, TO_OPERATIONAL, "InitiatorName=iqn.i TargetName=iqn.chap AuthMethod=None,CHAP");
     assert!(!response.has(FINAL) && text.ends_with("AuthMethod=CHAP"), "{text}");
-    assert_eq!(send(&mut login, 0, "CHAP_A=7,5").1, format!("CHAP_A=5 CHAP_I=7 CHAP_C=0x{}", text::hex(&CHALLENGE)));
-    let proof = text::hex(&chap_response(7, secret.as_bytes(), &CHALLENGE));
+    assert_eq!(send(&mut login, 0, "CHAP_A=8,5").1, format!("CHAP_A=5 CHAP_I=7 CHAP_C=0x{}", text::hex(&CHALLENGE)));
+    let proof = text::hex(&Algorithm::Md5.response(7, secret.as_bytes(), &CHALLENGE));
     send(&mut login, TO_OPERATIONAL, &format!("CHAP_N={user} CHAP_R=0x{proof} {more}"))
 }
 
@@ -76,9 +77,9 @@ fn parameters_are_negotiated_and_text_may_span_requests() {
 
 #[test]
 fn chap_needs_the_secret_and_answers_a_challenge_only_then() {
-    assert_eq!(text::hex(&chap_response(b'a', b"b", b"c")), "900150983cd24fb0d6963f7d28e17f72");
+    assert_eq!(text::hex(&Algorithm::Md5.response(b'a', b"b", b"c")), "900150983cd24fb0d6963f7d28e17f72");
     assert_eq!(chap("one", "secret of one", "").0.0[1], TO_OPERATIONAL);
-    let proof = text::hex(&chap_response(2, b"secret of t", &[0xab]));
+    let proof = text::hex(&Algorithm::Md5.response(2, b"secret of t", &[0xab]));
     assert_eq!(chap("both", "secret of both", "CHAP_I=2 CHAP_C=0xab").1, format!("CHAP_N=t CHAP_R=0x{proof}"));
     let reflected = format!("CHAP_I=7 CHAP_C=0x{}", text::hex(&CHALLENGE));
     for (user, secret, more) in [
@@ -91,6 +92,27 @@ fn chap_needs_the_secret_and_answers_a_challenge_only_then() {
     ] {
         let (response, text, _) = chap(user, secret, more);
         assert_eq!((status(&response), text.as_str()), (0x0201, ""), "{user} {secret} {more}");
+    }
+}
+
+#[test]
+fn sha256_is_preferred_and_can_be_required() {
+    let abc = text::hex(&Algorithm::Sha256.response(b'a', b"b", b"c"));
+    assert_eq!(abc, "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    for (target, offered, used, expected) in [
+        ("chap", "5,7", Algorithm::Sha256, 0),
+        ("chap", "5,7", Algorithm::Md5, 0x0201),
+        ("sha", "7", Algorithm::Sha256, 0),
+        ("sha", "5", Algorithm::Md5, 0x0201),
+    ] {
+        let mut login = login();
+        send(&mut login, 0, &format!("InitiatorName=iqn.i TargetName=iqn.{target} AuthMethod=CHAP"));
+        let (mut response, _, step) = send(&mut login, 0, &format!("CHAP_A={offered}"));
+        if step == Step::Continue {
+            let proof = text::hex(&used.response(7, b"secret of one", &CHALLENGE));
+            response = send(&mut login, TO_OPERATIONAL, &format!("CHAP_N=one CHAP_R=0x{proof}")).0;
+        }
+        assert_eq!(status(&response), expected, "{target} {offered} {used:?}");
     }
 }
 

@@ -57,8 +57,10 @@ pub(super) fn s3(view: &View) -> Vec<Condition> {
     }
     let cause = "The S3 store has buckets, and no gateway is running.";
     let finding = Finding::new(Critical, cause, "No object can be read or written. Nothing is lost.");
-    let finding = why_stopped(view, Protocol::S3, finding)
-        .run("cairn s3 serve --listen ADDRESS", "Or start a gateway by hand, on the address that its clients use");
+    let finding = why_stopped(view, Protocol::S3, finding).run(
+        "cairn s3 serve --listen ADDRESS --tls-cert CERTIFICATE --tls-key KEY",
+        "Or start a gateway by hand, on the address that its clients use",
+    );
     Condition::of_cluster("No S3 gateway is running", finding)
 }
 

@@ -65,7 +65,8 @@ fn worn(view: &mut View, percent: u64) {
 }
 
 fn service(view: &mut View, kind: &str, is_up: bool, days_left: Option<u64>) {
-    let certificate = days_left.map(|days| crate::ServedCertificate { path: "/a".into(), expires: days * 86_400 });
+    let certificate =
+        days_left.map(|days| crate::ServedCertificate { path: "/a".into(), expires: days * 86_400, root: None });
     let address = ([10, 0, 0, view.services.len() as u8], 1).into();
     view.services.push(crate::Service { kind: kind.into(), host: "node1".into(), address, certificate, is_up });
 }

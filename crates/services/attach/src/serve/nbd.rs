@@ -6,7 +6,7 @@ use super::state::{FORMAT, State};
 use super::{HANG_UP_WAIT, Settings, socket};
 use anyhow::{Context as _, Result};
 use cairn_handover::{Descriptors, Predecessor, Requests, Successor};
-use cairn_nbd::{Detached, NbdServer, ServerConfig, Tls};
+use cairn_nbd::{Detached, LocalUsers, NbdServer, ServerConfig, Tls};
 use cairn_service::{Local, VolumeThreads};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -37,6 +37,7 @@ pub struct Server<'a> {
     pub addrs: &'a [SocketAddr],
     pub unix: Option<PathBuf>,
     pub tls: Option<Tls>,
+    pub local_users: LocalUsers,
     pub on_listening: &'a dyn Fn(Listener<'_>),
     pub on_ready: fn(),
     /// Installs the handler of the signals that stop the server, and returns the wait for them.
@@ -73,7 +74,12 @@ impl Server<'_> {
             None => self.listen().await?,
         };
         loop {
-            let config = ServerConfig { tls: self.tls.clone(), notices: volumes.observer(), ..ServerConfig::default() };
+            let config = ServerConfig {
+                tls: self.tls.clone(),
+                local_users: self.local_users,
+                notices: volumes.observer(),
+                ..ServerConfig::default()
+            };
             let server = NbdServer::with_config(volumes.exports()?, config);
             (state, descriptors) = start(&server, &state, &descriptors)?;
             (self.on_ready)();

@@ -86,6 +86,7 @@ pub(crate) const AFTER_DATA: &[Kind] = &[
     kind(S3_USERS, "users", "quota of S3 user", Action::S3UserQuota),
     kind("iscsi/accounts/", "exports", "iSCSI account", Action::IscsiAccount),
     kind(cairn_records::iscsi::TARGETS, "exports", "iSCSI target", Action::IscsiTarget),
+    kind(cairn_records::nvme::SECRETS, "exports", "secrets of NVMe subsystem", Action::Copy),
     kind(cairn_records::nvme::SUBSYSTEMS, "exports", "NVMe subsystem", Action::NvmeSubsystem),
     kind(NFS_EXPORTS, "exports", "NFS export", Action::NfsExport),
     kind("bridge/identity", "peers", "identity of the bridge", Action::Identity),

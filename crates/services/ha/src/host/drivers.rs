@@ -209,6 +209,7 @@ impl Job {
                     command.arg(format!("--name=portal.{}", self.resource.name));
                 }
                 command.args(args);
+                command.args(self.resource.leaves_tls_open().then_some("--insecure-no-tls"));
                 if protocol == Protocol::Nfs && listen.port() != PORT_MAPPER_PORT {
                     let mapper = SocketAddr::new(listen.ip(), PORT_MAPPER_PORT);
                     match std::net::TcpListener::bind(mapper) {

@@ -136,8 +136,19 @@ impl Servers<'_> {
         let placed = self.host.context.with_local(async |local| Ok(services::list(local, self.inventory).await?))?;
         if placed.iter().any(|service| service.service == kind && service.host_id == self.own.id) != is_wanted {
             let verb = if is_wanted { "service create" } else { "service delete" };
-            self.host.run(verb, &[kind.to_string(), format!("--hosts={}", self.own.id)])?;
+            let mut arguments = vec![kind.to_string(), format!("--hosts={}", self.own.id)];
+            arguments.extend((is_wanted && kind == Kind::S3).then(|| self.s3_option(&placed)));
+            self.host.run(verb, &arguments)?;
         }
         marker.set(is_wanted)
+    }
+
+    /// One Service leads to all gateways. So they all have plain HTTP, or all have a certificate for its name.
+    fn s3_option(&self, placed: &[services::Placed]) -> String {
+        if placed.iter().any(|other| other.options.exposes_http(other.service)) {
+            return "--tls=false".to_owned();
+        }
+        let settings = self.host.settings();
+        format!("--domain={}-s3.{}.svc", settings.text("release"), settings.namespace)
     }
 }

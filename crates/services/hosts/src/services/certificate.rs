@@ -28,12 +28,13 @@ pub(super) struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
     former: PathBuf,
+    service: String,
 }
 
 impl CertificateFiles {
     pub fn new(dir: &Path, service: &str) -> Self {
         let path = |extension| dir.join(format!("{service}.{extension}"));
-        Self { certificate: path("crt"), key: path("key"), former: path("former") }
+        Self { certificate: path("crt"), key: path("key"), former: path("former"), service: service.to_owned() }
     }
 
     /// Puts a certificate for `names` in place, unless there is another and `may_replace` says no. Returns a comment
@@ -56,8 +57,8 @@ impl CertificateFiles {
         let next = match former.iter().position(|pair| pair.heading() == heading) {
             Some(position) => former.remove(position),
             None => {
-                let made = rcgen::generate_simple_self_signed(names).map_err(failed)?;
-                Pair { certificate: format!("{heading}{}", made.cert.pem()), key: made.signing_key.serialize_pem() }
+                let made = cairn_listen::SelfSigned::generate(&self.service, names).map_err(failed)?;
+                Pair { certificate: format!("{heading}{}", made.certificate), key: made.key }
             }
         };
         // After a crash, no certificate must stand beside the key of another.

@@ -190,6 +190,10 @@ impl Service<'_> {
         let mut arguments = format!("--listen {addr}");
         arguments.extend(options.domains.iter().map(|domain| format!(" --domain={domain}")));
         arguments.extend(tls.iter().map(|(cert, key, _)| format!(" --tls-cert {cert} --tls-key {key}")));
+        if options.exposes_http(self.kind) {
+            arguments.push_str(" --insecure-no-tls");
+        }
+        arguments.extend(options.allow_group.iter().map(|group| format!(" --allow-group={group}")));
         let endpoint = match (self.kind, &tls) {
             (_, Some(_)) => format!("https://{shown}"),
             (Kind::S3, None) => format!("http://{shown}"),

@@ -17,7 +17,6 @@ pub mod problem;
 pub mod proxy;
 pub(crate) mod rules;
 pub mod server;
-mod stall;
 pub(crate) mod streams;
 pub(crate) mod throttle;
 pub(crate) mod upload;

@@ -2,9 +2,11 @@
 
 use crate::http::rules::Subject;
 use crate::prelude::*;
+use cairn_admin::access::Role;
 use cairn_iscsi::config::{
     self, Account, AccountChange, AccountInfo, GatewayInfo, LunInfo, NewLun, NewTarget, TargetChange, TargetInfo,
 };
+use cairn_target::Instructions;
 
 /// What these routes keep in memory.
 pub struct State;
@@ -24,6 +26,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(delete_iscsi_gateway = Nothing))
         .routes(routes!(list_iscsi_targets = Nothing, create_iscsi_target = Nothing))
         .routes(routes!(get_iscsi_target = Nothing, update_iscsi_target = Nothing, delete_iscsi_target = Nothing))
+        .routes(routes!(get_iscsi_initiator = Nothing))
         .routes(routes!(start_iscsi_target = Nothing))
         .routes(routes!(stop_iscsi_target = Nothing))
         .routes(routes!(list_iscsi_luns = Nothing, create_iscsi_lun = Nothing))
@@ -62,7 +65,7 @@ async fn list_iscsi_targets(_: Viewer, app: App, Query(page): Query<PageQuery>) 
 /// Creates an iSCSI target, which starts out stopped.
 #[utoipa::path(post, path = "/iscsi/targets", tag = "iscsi", request_body = NewTarget,
     responses((status = 201, body = TargetInfo)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("allow insecure_allow_any name portals users")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow chap insecure_allow_any name no_chap portals users")))))]
 async fn create_iscsi_target(
     _: Operator,
     app: App,
@@ -79,12 +82,23 @@ async fn get_iscsi_target(_: Viewer, app: App, Path(name): Path<String>) -> ApiR
     Ok(Json(config::target(&app.handle, &name, true).await?))
 }
 
+/// Shows the commands that log a Linux host in to an iSCSI target. An operator gets them with the generated secret.
+#[utoipa::path(get, path = "/iscsi/targets/{name}/initiator", tag = "iscsi", params(("name" = String, Path)),
+    responses((status = 200, body = Instructions)))]
+async fn get_iscsi_initiator(
+    Viewer(caller): Viewer,
+    app: App,
+    Path(name): Path<String>,
+) -> ApiResult<Json<Instructions>> {
+    Ok(Json(config::instructions(&app.handle, &name, caller.role >= Role::Operator).await?))
+}
+
 /// Changes who may use an iSCSI target. Sessions that are no longer admitted are closed.
 #[utoipa::path(patch, path = "/iscsi/targets/{name}", tag = "iscsi", params(("name" = String, Path)),
     request_body = TargetChange, responses((status = 200, body = TargetInfo)),
     extensions(("x-cairn" = json!(Rules::NONE
         .records("add_allowed add_users insecure_allow_any no_allow_list no_chap portals remove_allowed")
-        .records("remove_users")))))]
+        .records("chap remove_users")))))]
 async fn update_iscsi_target(
     _: Operator,
     app: App,

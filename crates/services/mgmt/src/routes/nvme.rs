@@ -2,7 +2,9 @@
 
 use crate::http::rules::Subject;
 use crate::prelude::*;
-use cairn_nvme::config::{self, Gateway, Namespace, NewNamespace, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_admin::access::Role;
+use cairn_nvme::config::{self, Gateway, Namespace, NewNamespace, NewSecret, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_target::Instructions;
 
 /// These routes keep nothing in memory.
 pub struct State;
@@ -23,6 +25,8 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(delete_nvme_gateway = Nothing))
         .routes(routes!(list_nvme_subsystems = Nothing, create_nvme_subsystem = Nothing))
         .routes(routes!(get_nvme_subsystem = Nothing, update_nvme_subsystem = Nothing, delete_nvme_subsystem = Nothing))
+        .routes(routes!(set_nvme_secret = Nothing))
+        .routes(routes!(get_nvme_initiator = Nothing))
         .routes(routes!(list_nvme_namespaces = Nothing, add_nvme_namespace = Nothing))
         .routes(routes!(remove_nvme_namespace = Nothing))
         .routes(routes!(list_nvme_hosts = Nothing, add_nvme_host = Nothing))
@@ -61,7 +65,7 @@ async fn list_nvme_subsystems(_: Viewer, app: App, Query(page): Query<PageQuery>
 /// Creates an NVMe subsystem.
 #[utoipa::path(post, path = "/nvme/subsystems", tag = "nvme", request_body = NewSubsystem,
     responses((status = 201, body = Subsystem)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts name running")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts name no_secret running")))))]
 async fn create_nvme_subsystem(
     _: Operator,
     app: App,
@@ -80,7 +84,7 @@ async fn get_nvme_subsystem(_: Viewer, app: App, Path(name): Path<String>) -> Ap
 /// Starts or stops an NVMe subsystem, or changes who may use it.
 #[utoipa::path(patch, path = "/nvme/subsystems/{name}", tag = "nvme", params(("name" = String, Path)),
     request_body = SubsystemChange, responses((status = 200, body = Subsystem)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts running")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts no_secret running")))))]
 async fn update_nvme_subsystem(
     _: Operator,
     app: App,
@@ -101,6 +105,30 @@ async fn delete_nvme_subsystem(
 ) -> ApiResult<StatusCode> {
     config::delete(&app.handle, &name, query.force.unwrap_or(false)).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets the secrets of an NVMe subsystem. They apply to new connections; its first ones disconnect its hosts.
+#[utoipa::path(put, path = "/nvme/subsystems/{name}/secret", tag = "nvme", params(("name" = String, Path)),
+    request_body = NewSecret, responses((status = 200, body = Subsystem)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("host")))))]
+async fn set_nvme_secret(
+    _: Operator,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewSecret>,
+) -> ApiResult<Json<Subsystem>> {
+    Ok(Json(config::set_secret(&app.handle, &name, &new).await?))
+}
+
+/// Shows the commands that connect a Linux host to an NVMe subsystem. An operator gets them with the secrets.
+#[utoipa::path(get, path = "/nvme/subsystems/{name}/initiator", tag = "nvme", params(("name" = String, Path)),
+    responses((status = 200, body = Instructions)))]
+async fn get_nvme_initiator(
+    Viewer(caller): Viewer,
+    app: App,
+    Path(name): Path<String>,
+) -> ApiResult<Json<Instructions>> {
+    Ok(Json(config::instructions(&app.handle, &name, caller.role >= Role::Operator).await?))
 }
 
 /// Lists the namespaces of an NVMe subsystem.

@@ -2,12 +2,14 @@
 
 use crate::prelude::*;
 use cairn_admin::Local;
+use cairn_alerts::CaFile;
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::services::{self, Kind, Options, Placed, State};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_placed_services = Nothing))
+        .routes(routes!(get_service_certificates = Nothing))
         .routes(routes!(place_service = Nothing, remove_service = Nothing))
 }
 
@@ -25,6 +27,12 @@ pub(super) async fn counts(app: &App) -> Option<Vec<(&'static str, usize)>> {
 #[utoipa::path(get, path = "/services", tag = "servers", params(PageQuery), responses((status = 200, body = Page<Placed>)))]
 async fn list_placed_services(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Placed>>> {
     page.of(app.run(async |local| read(&local).await).await?, |it| format!("{}/{}", it.service, it.host_id)).map(Json)
+}
+
+/// Shows the certificates of all consoles and gateways as one CA file.
+#[utoipa::path(get, path = "/services/certificates", tag = "servers", responses((status = 200, body = CaFile)))]
+async fn get_service_certificates(_: Viewer, app: App) -> ApiResult<Json<CaFile>> {
+    Ok(Json(CaFile::read(&app.store).await?))
 }
 
 /// Places a service on a host, or changes the named options there. The host's agent starts it afterwards.

@@ -51,7 +51,11 @@ impl FrozenStack {
             Some(old) => Rc::clone(old),
             None => Rc::new(FrozenLayer::new(cluster, info.clone(), chunk_size, cancel)),
         };
-        Rc::new(Self { layers: infos.iter().map(layer).collect(), plans: Cache::new(PLAN_BYTES_MAX), allocated: Cache::new(ALLOCATED_BYTES_MAX) })
+        Rc::new(Self {
+            layers: infos.iter().map(layer).collect(),
+            plans: Cache::new(PLAN_BYTES_MAX),
+            allocated: Cache::new(ALLOCATED_BYTES_MAX),
+        })
     }
 
     pub(crate) fn layers(&self) -> impl Iterator<Item = &FrozenLayer> {

@@ -3,6 +3,7 @@
 use crate::net::link::{IfBusy, Link, Reader, Writer};
 use crate::net::message::{CommandOutput, Failure};
 use crate::net::socket::Socket;
+use crate::net::socket::Stream;
 use crate::net::tls::{Key, sha256};
 use crate::site::unavailable;
 use cairn_env::Buf;
@@ -336,9 +337,13 @@ impl Connection {
         Self::open(&Key::parse(&Key::generate(), VERSION)?, address, &token.fingerprint, WRONG_TOKEN).await
     }
 
+    /// Makes an accepted socket notice the loss of its other end.
+    pub fn tune(socket: &TcpStream) -> std::io::Result<()> {
+        crate::net::socket::tune(socket)
+    }
+
     /// The manager's end, and the fingerprint of the key that the client has proven.
-    pub fn accepted(stream: tokio_rustls::server::TlsStream<TcpStream>) -> Result<(Self, String)> {
-        crate::net::socket::tune(stream.get_ref().0).map_err(|error| unavailable(error.to_string()))?;
+    pub fn accepted(stream: tokio_rustls::server::TlsStream<impl Stream + 'static>) -> Result<(Self, String)> {
         Link::accepted(stream).map(|(link, fingerprint)| (Self::over(link), fingerprint))
     }
 

@@ -11,7 +11,7 @@ const UNIT_SIZE_MAX: usize = 255;
 const ARGUMENTS_MAX: usize = 32;
 const TIMEOUT_SECONDS_MAX: u64 = 3600;
 /// The options that a portal passes on. Others could select another cluster, or listen on another address.
-const S3_OPTIONS: [&str; 5] = ["--domain", "--tls-cert", "--tls-key", "--shards", "--template"];
+const S3_OPTIONS: [&str; 6] = ["--domain", "--tls-cert", "--tls-key", "--insecure-no-tls", "--shards", "--template"];
 
 /// Why the definition of a resource, or a name or address in it, is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -270,6 +270,21 @@ fn is_uuid(text: &str) -> bool {
 }
 
 impl Resource {
+    /// True for an S3 portal whose options neither give a certificate nor ask for plain HTTP, as 0.5.0 stored them.
+    pub fn leaves_tls_open(&self) -> bool {
+        let decides = |arg: &String| arg.starts_with("--tls-cert") || arg == "--insecure-no-tls";
+        matches!(&self.kind, Kind::Portal { protocol: Protocol::S3, args, .. } if !args.iter().any(decides))
+    }
+
+    /// As [`Resource::check`], for one that is being added.
+    pub fn check_new(&self) -> Result<(), DefinitionError> {
+        if self.leaves_tls_open() {
+            let text = "an s3 portal needs --tls-cert and --tls-key among its options, or --insecure-no-tls";
+            return Err(DefinitionError(text.to_owned()));
+        }
+        self.check()
+    }
+
     /// Checks the definition. Hosts check it again before they act on it.
     pub fn check(&self) -> Result<(), DefinitionError> {
         check_name("resource", &self.name)?;

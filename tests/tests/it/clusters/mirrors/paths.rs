@@ -30,14 +30,14 @@ impl Path {
     }
 
     fn iscsi(site: &Site<'_>, volume: &str) -> Self {
-        let iqn = site.done("iscsi create -n vm");
+        let iqn = site.done("iscsi create -n vm --no-chap");
         site.done(&format!("iscsi lun-add -t vm --volume {volume}"));
         site.done("iscsi start -t vm");
         Self::start(site, "iscsi", iqn.trim())
     }
 
     fn nvme(site: &Site<'_>, volume: &str) -> Self {
-        site.done(&format!("nvme create {NQN} --start"));
+        site.done(&format!("nvme create {NQN} --no-secret --start"));
         site.done(&format!("nvme ns-add {NQN} {volume}"));
         Self::start(site, "nvme", NQN)
     }
@@ -71,8 +71,8 @@ fn the_first_export_on_either_side_decides_the_sector_size_of_both() {
     let a = sites.site(1);
     let b = sites.site(2);
     for site in [&a, &b] {
-        site.done("iscsi create -n vm");
-        site.done(&format!("nvme create {NQN}"));
+        site.done("iscsi create -n vm --no-chap");
+        site.done(&format!("nvme create {NQN} --no-secret"));
     }
     for (volume, first, second) in [("one", &b, &a), ("two", &a, &b)] {
         mirror(&a, volume);

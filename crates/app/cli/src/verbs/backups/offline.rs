@@ -6,6 +6,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
 use crate::report::Report;
+use crate::verbs::nbd::local_users::AllowGroup;
 use crate::verbs::nbd::{bind_unix, catch_stop_signal};
 use crate::verbs::volume::images::{Meter, OutputArgs, stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -15,7 +16,7 @@ use cairn_backup::catalog::Backup;
 use cairn_backup::offline::{self, BackupDevice, KeyMaterial, OpenBackup};
 use cairn_backup::targets::BackupTarget;
 use cairn_env_real::block_on_local;
-use cairn_nbd::{ExportOptions, Exports, NbdServer, SocketAccess};
+use cairn_nbd::{ExportOptions, Exports, LocalUsers, NbdServer, ServerConfig, SocketAccess};
 use clap::Args;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -97,9 +98,14 @@ pub struct ExtractArgs {
 pub struct ServeArgs {
     #[command(flatten)]
     backup: BackupArgs,
-    /// The address to listen on. Whoever can connect to it can read the backup.
+    /// The address to listen on. Any but loopback needs --insecure-listen.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:10809")]
     listen: SocketAddr,
+    /// Listens beyond this machine although whoever reaches the port can read the backup.
+    #[arg(long)]
+    insecure_listen: bool,
+    #[command(flatten)]
+    allow_group: AllowGroup,
     /// Listens on this Unix socket instead.
     #[arg(long, value_name = "PATH", conflicts_with = "listen")]
     unix: Option<PathBuf>,
@@ -202,6 +208,14 @@ pub(super) fn extract(context: &Context, args: &ExtractArgs) -> Result<Report> {
 }
 
 pub(super) fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
+    let addr = args.listen;
+    if !args.insecure_listen && !addr.ip().to_canonical().is_loopback() {
+        return Err(usage(format!(
+            "--listen {addr}: whoever reaches that port could read the backup. On a network you trust, give \
+             --insecure-listen"
+        )));
+    }
+    let local_users = if args.insecure_listen { LocalUsers::All } else { args.allow_group.users() };
     block_on_local(async {
         let backup = args.backup.open(context).await?;
         let exports = Exports::new();
@@ -209,7 +223,7 @@ pub(super) fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
         let name = backup.volume().to_owned();
         let options = ExportOptions { description: format!("backup {id}"), read_only: true };
         exports.insert(&name, Rc::new(BackupDevice::new(backup)), options)?;
-        let server = NbdServer::new(exports);
+        let server = NbdServer::with_config(exports, ServerConfig { local_users, ..ServerConfig::default() });
         let stop = catch_stop_signal()?;
         let (serving, url) = match &args.unix {
             Some(path) => {

@@ -166,7 +166,7 @@ fn troubled() -> View {
                 kind: "s3".into(),
                 host: "a b".into(),
                 address: ([0, 0, 0, 0], 9000).into(),
-                certificate: Some(cairn_alerts::ServedCertificate { path: DIRECTORY.into(), expires: 0 }),
+                certificate: Some(cairn_alerts::ServedCertificate { path: DIRECTORY.into(), expires: 0, root: None }),
                 is_up,
             })
             .to_vec(),

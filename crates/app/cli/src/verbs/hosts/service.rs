@@ -4,11 +4,12 @@ use crate::context::Context;
 use crate::report::Report;
 use crate::thing::Thing;
 use crate::verbs::diagnose::print_table;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_admin::Local;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
 use cairn_admin::hardening::UnsafeSetting;
+use cairn_alerts::CaFile;
 use cairn_command::facts::{Destroys, Facts};
 use cairn_command::operations::with_store;
 use cairn_hosts::inventory::Inventory;
@@ -52,6 +53,9 @@ pub enum ServiceCommand {
         #[arg(long, value_name = "HOST", value_delimiter = ',', num_args = 1..)]
         hosts: Vec<String>,
     },
+    /// Prints the certificates of all consoles and gateways as one CA file.
+    #[command(add = Facts::READS)]
+    Certificates,
     /// Prints a link that logs in to the console as an administrator, for a day.
     #[command(add = Facts::changes("POST /tokens", Destroys::Nothing))]
     Login,
@@ -71,7 +75,7 @@ pub struct AddArgs {
     /// Port to listen on. Default: the usual one of the service.
     #[arg(long)]
     port: Option<u16>,
-    /// Serves S3 over HTTPS, with a generated certificate. The console always has HTTPS.
+    /// Whether S3 has HTTPS with a generated certificate. Default: yes, except on loopback. The console always has it.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tls: Option<bool>,
     /// Certificate chain on each host, instead of a generated one.
@@ -83,6 +87,9 @@ pub struct AddArgs {
     /// Also serves each S3 bucket as the host `BUCKET.DOMAIN`. May be repeated.
     #[arg(long)]
     domain: Option<Vec<String>>,
+    /// Lets the members of this group on each host use iSCSI, NVMe/TCP or NFS exports that have no secret.
+    #[arg(long, value_name = "GROUP")]
+    allow_group: Option<String>,
 }
 
 impl AddArgs {
@@ -96,6 +103,7 @@ impl AddArgs {
             tls_cert: text(&self.tls_cert, old.tls_cert),
             tls_key: text(&self.tls_key, old.tls_key),
             domains: domains.into_iter().filter(|domain| !domain.is_empty()).collect(),
+            allow_group: text(&self.allow_group, old.allow_group),
         }
     }
 }
@@ -116,6 +124,12 @@ pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
                 return Err(crate::exit::usage("--hosts names no host"));
             }
             remove(context, *service, &words(hosts))
+        }
+        ServiceCommand::Certificates => {
+            let file = context.with_local(async |local| Ok(CaFile::read(&cairn_hosts::store(local)).await?))?;
+            let outcome = if file.problems.is_empty() { Ok(()) } else { Err(anyhow!(file.problems.join("; "))) };
+            let notes = file.notes.clone();
+            Ok(Report::new(file, |file| print!("{}", file.pem)).notes(notes).checked(outcome))
         }
         ServiceCommand::Login => {
             let link = login_link(context)?;

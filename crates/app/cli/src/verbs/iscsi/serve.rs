@@ -5,11 +5,12 @@ use crate::verbs::nbd::stop_signal;
 use crate::verbs::nbd::threads::{self, Threads};
 use anyhow::{Context as _, Result};
 use cairn_client::PATIENCE_MAX;
+use cairn_listen::LocalUsers;
 use cairn_service::Local;
 use cairn_wire::mds::{MdsError, SessionKind};
 use tokio::net::TcpListener;
 
-pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Result<()> {
+pub(super) fn run(context: &Context, listen: &[String], threads: Threads, local_users: LocalUsers) -> Result<()> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, cairn_iscsi::PORT_DEFAULT));
     let addresses = addresses.collect::<Result<Vec<_>>>()?;
     let mut config = context.client_config(SessionKind::Client, "iscsi")?;
@@ -48,6 +49,7 @@ pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Res
                 error = threads::revoked(&client, threads) => revoked = Some(error),
             }
         };
+        let listeners = cairn_iscsi::Listeners { sockets: listeners, local_users };
         let outcome = cairn_iscsi::serve(&local, &config, threads, listeners, link_ip, on_ready, stop).await;
         match client.revoked() {
             Some(session) => Err(MdsError::SessionRevoked(session).into()),

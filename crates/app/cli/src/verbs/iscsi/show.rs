@@ -2,7 +2,7 @@
 
 use crate::report::Report;
 use crate::table::print_table;
-use cairn_iscsi::config::{AccountInfo, LunInfo, TargetInfo, TargetStatus};
+use cairn_iscsi::config::{AccountInfo, ChapHash, LunInfo, TargetInfo, TargetStatus};
 use cairn_types::format_size;
 use cairn_types::text::escape;
 
@@ -43,6 +43,9 @@ pub(super) fn target(target: TargetInfo) {
     };
     println!("Name:        {}\nIQN:         {}\nStatus:      {}", target.name, target.iqn, status(&target));
     println!("CHAP:        {}\nAllow-list:  {}", list(&target.users), list(&target.allow));
+    if target.chap == ChapHash::Sha256 {
+        println!("CHAP hash:   only SHA-256");
+    }
     if target.users.is_none() && target.allow.is_none() {
         println!("Open to:     {}", if target.loopback_only { "loopback only" } else { "anyone (insecure)" });
     }

@@ -1,6 +1,6 @@
 //! `cairn nvme namespace` and `cairn nvme host`: what a subsystem offers, and to whom.
 
-use super::report;
+use super::{report, report_with_logins};
 use crate::exit::usage;
 use crate::report::Report;
 use crate::thing::Thing;
@@ -88,7 +88,7 @@ pub enum HostCommand {
         /// NQN of the host.
         nqn: String,
     },
-    /// Allows hosts to connect to a subsystem.
+    /// Allows hosts to connect to a subsystem, and prints how they do with their secrets.
     #[command(add = Facts::changes("POST /nvme/subsystems/{name}/hosts", Destroys::Nothing))]
     Create {
         /// The subsystem.
@@ -150,7 +150,9 @@ pub(super) async fn host(handle: &Handle, command: &HostCommand) -> Result<Repor
     let subsystem = match command {
         HostCommand::List => return Ok(HOST.list(all().await?)),
         HostCommand::Show { nqn } => return HOST.show(all().await?, nqn),
-        HostCommand::Create { name, hosts } => config::add_hosts(handle, name, hosts).await?,
+        HostCommand::Create { name, hosts } => {
+            return report_with_logins(handle, config::add_hosts(handle, name, hosts).await?, hosts).await;
+        }
         HostCommand::Delete { name, hosts } => config::remove_hosts(handle, name, hosts).await?,
     };
     Ok(report(subsystem))

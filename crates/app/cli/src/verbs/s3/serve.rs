@@ -4,7 +4,7 @@ use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_client::{LocalClient, PATIENCE_MAX};
-use cairn_mgmt::http::server::Tls;
+use cairn_listen::Tls;
 use cairn_objects::catalog::SHARDS_MAX;
 use cairn_objects::{Node, NodeOptions};
 use cairn_service::Local;
@@ -19,7 +19,7 @@ const PORT_DEFAULT: u16 = 9000;
 /// Options of `s3 serve`.
 #[derive(Args, Debug)]
 pub struct ServeArgs {
-    /// Address to listen on, `IP[:PORT]`.
+    /// Address to listen on, `IP[:PORT]`. Any address but loopback needs TLS or --insecure-no-tls.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9000")]
     listen: String,
     /// Also serves each bucket as the host `BUCKET.DOMAIN`. May be repeated.
@@ -31,6 +31,9 @@ pub struct ServeArgs {
     /// Private key of the certificate, in PEM format.
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// Serves plain HTTP beyond loopback, so that objects cross the network unencrypted.
+    #[arg(long, conflicts_with = "tls_cert")]
+    insecure_no_tls: bool,
     /// Address at which the other gateways reach this one, `IP[:PORT]`. Default: the address that leads to the metadata
     /// servers, and one of the cluster's forwarding ports.
     #[arg(long, value_name = "ADDR")]
@@ -79,6 +82,12 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let addr = crate::address::listen(&args.listen, PORT_DEFAULT)?;
     let tls =
         args.tls_cert.as_deref().zip(args.tls_key.as_deref()).map(|(cert, key)| Tls::load(cert, key)).transpose()?;
+    if tls.is_none() && !args.insecure_no_tls && !addr.ip().to_canonical().is_loopback() {
+        return Err(usage(format!(
+            "--listen {addr}: without TLS, objects would cross the network unencrypted. Give --tls-cert and --tls-key, \
+             or --insecure-no-tls; `cairn service create s3` generates a certificate"
+        )));
+    }
     let mut config = context.client_config(SessionKind::Client, "s3")?;
     let link = match &args.link {
         Some(text) => crate::address::advertised(text, 0)?,
@@ -98,7 +107,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let http = http.context("start the runtime")?;
     let options = cairn_s3::Options {
         domains: args.domain.clone(),
-        tls: tls.map(Tls::into_acceptor),
+        tls,
         lifecycle_day: Duration::from_secs(args.lifecycle_day),
         access_log: args.access_log_file.clone().unwrap_or(default_access_log(listener.local_addr()?)),
     };
