@@ -98,7 +98,7 @@ class DriverTest(unittest.TestCase):
         driver, volume = new_driver(URL, "nvme-tcp"), new_volume("nvme", 1)
         cinder.objects.VolumeAttachmentList.get_all_by_volume_id.return_value = []
         hosts = [{"nqn": f"nqn.2026-01.org.example:{name}"} for name in "ab"]
-        with self.assertRaisesRegex(BackendError, "no authentication"):
+        with self.assertRaisesRegex(BackendError, "no NVMe/TCP secret"):
             driver.check_for_setup_error()
         driver.create_volume(volume)
         nqns = {driver.initialize_connection(volume, host)["data"]["target_nqn"] for host in hosts * 2}

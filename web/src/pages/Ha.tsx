@@ -181,12 +181,21 @@ type Type = (typeof TYPES)[number][0];
 
 const SUBJECTS: Partial<Record<Type, string>> = { domain: "libvirt domain", unit: "Unit", script: "Script" };
 
+const ALLOW_GROUP = "--allow-group GROUP admits that group of a node to exports without a secret.";
+const ARGUMENTS: Partial<Record<Type, string>> = {
+  script: "Separated by spaces.",
+  s3: "--tls-cert FILE --tls-key FILE, or --insecure-no-tls for plain HTTP.",
+  iscsi: ALLOW_GROUP,
+  nvme: ALLOW_GROUP,
+  nfs: ALLOW_GROUP,
+};
+
 function kindOf(type: Type, subject: string, args: string[]): Schemas["HaKind"] {
   if (type === "domain") return { type, domain: subject };
   if (type === "unit") return { type, unit: subject };
   if (type === "script") return { type, script: subject, args };
   if (type === "address") return { type, address: subject };
-  return { type: "portal", protocol: type, address: subject };
+  return { type: "portal", protocol: type, address: subject, args };
 }
 
 function useNodeOptions(automatic: string) {
@@ -204,7 +213,8 @@ function Add() {
     useField(""),
   ];
   const isDomain = type.value === "domain";
-  const args = type.value === "script" ? words.value.split(" ").filter(Boolean) : [];
+  const hint = ARGUMENTS[type.value];
+  const args = hint ? words.value.split(" ").filter(Boolean) : [];
   const kind = kindOf(type.value, subject.value, args);
   const mebibytes = isDomain ? Number(memory.value) : 0;
   const memoryError = !(Number.isSafeInteger(mebibytes) && mebibytes >= 0) && "Enter a whole number.";
@@ -240,7 +250,7 @@ function Add() {
         hint={type.value === "unit" && "Such as nginx.service. Each node must have it disabled, and allow it."}
         {...subject}
       />
-      {type.value === "script" && <TextField label="Arguments" hint="Separated by spaces." {...words} />}
+      {hint && <TextField label="Arguments" hint={hint} {...words} />}
       {isDomain && <TextField label="Memory in MiB" error={memoryError} {...memory} />}
       <Fields>
         <TextField label="Group" placeholder="Its own" {...group} />

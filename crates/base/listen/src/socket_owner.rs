@@ -64,7 +64,7 @@ fn address_bytes(address: SocketAddr) -> [u8; 16] {
     }
 }
 
-fn request(source: SocketAddr, destination: SocketAddr) -> Request {
+fn request(source: SocketAddr, destination: SocketAddr, interface: u32) -> Request {
     let family = if source.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     Request {
         header: Header {
@@ -83,7 +83,7 @@ fn request(source: SocketAddr, destination: SocketAddr) -> Request {
             destination_port: destination.port().to_be_bytes(),
             source: address_bytes(source),
             destination: address_bytes(destination),
-            interface: if let SocketAddr::V6(source) = source { source.scope_id() } else { 0 },
+            interface,
             cookie: NO_COOKIE,
         },
     }
@@ -91,10 +91,18 @@ fn request(source: SocketAddr, destination: SocketAddr) -> Request {
 
 /// The user id of the socket at `source` that is connected to `destination`.
 pub(crate) fn owner(source: SocketAddr, destination: SocketAddr) -> io::Result<u32> {
+    owner_on(source, destination, 0).or_else(|error| {
+        // A socket that is bound to an interface is found only there.
+        let mut interfaces = if_addrs::get_if_addrs()?.into_iter().filter_map(|interface| interface.index);
+        interfaces.find_map(|index| owner_on(source, destination, index).ok()).ok_or(error)
+    })
+}
+
+fn owner_on(source: SocketAddr, destination: SocketAddr, interface: u32) -> io::Result<u32> {
     let protocol = Protocol::from(libc::NETLINK_SOCK_DIAG);
     // The kernel answers within the call that sends.
     let mut netlink = Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM.nonblocking(), Some(protocol))?;
-    netlink.send(request(source, destination).as_bytes())?;
+    netlink.send(request(source, destination, interface).as_bytes())?;
     let mut answer = [0; 512];
     let size = netlink.read(&mut answer)?;
     let (header, body) = Header::read_from_prefix(&answer[..size]).map_err(|_| ErrorKind::InvalidData)?;
@@ -130,5 +138,11 @@ mod tests {
         drop(client);
         assert!(owner(peer, server).is_err());
         assert!(owner(server, "127.0.0.1:1".parse().unwrap()).is_err());
+
+        let bound = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        bound.bind_device(Some(b"lo")).unwrap();
+        bound.connect(&server.into()).unwrap();
+        let (_accepted, peer) = listener.accept().unwrap();
+        assert_eq!(owner(peer, server).unwrap(), own);
     }
 }

@@ -324,8 +324,10 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
     let mut record = new_subsystem(&new.name);
-    record.has_secret = !new.no_secret && secrets::are_enforced(handle).await?;
-    if !record.has_secret {
+    record.has_secret = !new.no_secret;
+    if record.has_secret {
+        secrets::check_level(handle).await?;
+    } else {
         Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
     }
     record.hosts = checked_hosts(&new.hosts)?;

@@ -133,7 +133,7 @@ impl Connection {
 
     /// Makes the host prove its secret before this connection joins the controller.
     pub fn require_authentication(&self, controller: Rc<Controller>, connect: Connect) {
-        self.state.borrow_mut().session.connected(connect.queue_id, connect.entries);
+        self.state.borrow_mut().session.awaits_proof(connect.queue_id, connect.entries);
         let authentication = Box::new(Authentication::new(controller, connect));
         assert!(self.authentication.set(authentication).is_ok(), "a connection has one Connect");
     }
@@ -144,7 +144,9 @@ impl Connection {
         if *queue_id == 0 && subsystem_nqn != DISCOVERY_NQN {
             let id = controller.id;
             tracing::info!("host {host_nqn} at {} is connected to {subsystem_nqn} (controller {id})", self.peer);
-            controller.renew();
+        }
+        if *queue_id == 0 {
+            controller.activate();
         }
         let state = &mut *self.state.borrow_mut();
         state.session.connected(connect.queue_id, connect.entries);

@@ -28,6 +28,8 @@ pub(crate) struct Controller {
     /// When the keep-alive timeout expires.
     pub deadline: Cell<Instant>,
     pub has_ended: Cell<bool>,
+    /// False until its host has authenticated.
+    pub is_active: Cell<bool>,
     server: Rc<Shared>,
     event_requests: RefCell<Vec<Ticket>>,
 }
@@ -40,7 +42,6 @@ impl Controller {
         let state = proto::Controller::new(ControllerInfo { id, nqn, serial, host_id }, connect.keep_alive_ms);
         let state = state
             .with_io_queues_max(capacity::io_queues_max(server.config.connections_max, server.controller_count.get()));
-        server.controller_count.update(|count| count + 1);
         let controller = Rc::new(Self {
             id,
             subsystem,
@@ -52,15 +53,22 @@ impl Controller {
             operations: Cell::new(0),
             deadline: Cell::new(Instant::now()),
             has_ended: Cell::new(false),
+            is_active: Cell::new(false),
             server,
             event_requests: RefCell::default(),
         });
-        controller.renew();
         controller.subsystem.controllers.borrow_mut().insert(id, Rc::downgrade(&controller));
         controller
     }
 
-    pub fn renew(&self) {
+    /// Its admin queue has joined.
+    pub fn activate(&self) {
+        self.is_active.set(true);
+        self.server.controller_count.update(|count| count + 1);
+        self.renew();
+    }
+
+    fn renew(&self) {
         self.deadline.set(Instant::now() + self.state.borrow().keep_alive());
     }
 
@@ -93,8 +101,11 @@ impl Controller {
         if self.has_ended.replace(true) {
             return;
         }
-        self.server.controller_count.update(|count| count - 1);
         self.subsystem.controllers.borrow_mut().remove(&self.id);
+        if !self.is_active.get() {
+            return;
+        }
+        self.server.controller_count.update(|count| count - 1);
         let id = self.id;
         let host = &self.host_nqn;
         let nqn = &self.subsystem.nqn;

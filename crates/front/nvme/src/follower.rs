@@ -82,7 +82,7 @@ impl Follower {
         for (nqn, new) in &wanted {
             self.server.set_subsystem(nqn, &new.serial, &access_of(new));
             // Until the secrets are read, hosts are told to try again.
-            if !self.applied.get(nqn).is_some_and(|old| old.has_secret == new.has_secret) {
+            if self.applied.get(nqn).is_none_or(|old| old.has_secret != new.has_secret) {
                 self.server.set_secrets(nqn, new.has_secret.then(BTreeMap::new));
             }
             if !new.running {

@@ -123,11 +123,19 @@ impl Subsystem {
     /// A free controller id. Its high byte is the port, which makes it unique across gateways. Ids are handed out in
     /// rotation, because a host may still know an ended controller by its id.
     pub fn allocate_controller_id(&self, port: u16) -> Option<u16> {
-        let controllers = self.controllers.borrow();
         let last = self.controller_last.get();
-        let mut ids = (0..=u8::MAX).map(|step| port << 8 | u16::from(last.wrapping_add(1).wrapping_add(step)));
-        ids.find(|id| *id <= CONTROLLER_ID_MAX && !controllers.contains_key(id))
-            .inspect(|id| self.controller_last.set(*id as u8))
+        let ids = (0..=u8::MAX).map(|step| port << 8 | u16::from(last.wrapping_add(1).wrapping_add(step)));
+        let ids = ids.filter(|id| *id <= CONTROLLER_ID_MAX);
+        let holder = |id: u16| self.controllers.borrow().get(&id).and_then(Weak::upgrade);
+        // Connections that never authenticate must not lock hosts out.
+        let displace = || {
+            let unproven = ids.clone().filter_map(holder).find(|controller| !controller.is_active.get())?;
+            unproven.end(Ending::Displaced);
+            Some(unproven.id)
+        };
+        let id = ids.clone().find(|id| holder(*id).is_none()).or_else(displace)?;
+        self.controller_last.set(id as u8);
+        Some(id)
     }
 
     pub fn live_controllers(&self) -> Vec<Rc<Controller>> {

@@ -130,6 +130,8 @@ pub struct Session {
     encoder: Option<Encoder>,
     /// Queue id and number of entries, once connected.
     queue: Option<(u16, u16)>,
+    /// The limits of a connected queue apply.
+    is_admitted: bool,
     output: Output,
     payload: Option<Payload>,
     transfers: BTreeMap<u16, Transfer>,
@@ -156,6 +158,7 @@ impl Session {
         Self {
             encoder: None,
             queue: None,
+            is_admitted: false,
             output: Output::new(),
             payload: None,
             transfers: BTreeMap::new(),
@@ -175,6 +178,12 @@ impl Session {
 
     /// A Connect command succeeded: the limits of a connected queue apply from now on.
     pub fn connected(&mut self, queue_id: u16, entries: u16) {
+        self.awaits_proof(queue_id, entries);
+        self.is_admitted = true;
+    }
+
+    /// A Connect command succeeded, but the host has yet to authenticate. Until then it gets little memory.
+    pub fn awaits_proof(&mut self, queue_id: u16, entries: u16) {
         self.queue = Some((queue_id, entries.max(1)));
     }
 
@@ -359,7 +368,7 @@ impl Session {
     }
 
     fn take_command(&mut self, encoder: Encoder, command: Command, in_capsule: usize) -> Result<Step, ProtocolError> {
-        let (depth_max, in_capsule_max, size_max) = match self.queue {
+        let (depth_max, in_capsule_max, size_max) = match self.queue.filter(|_| self.is_admitted) {
             None => (UNCONNECTED_DEPTH_MAX, UNCONNECTED_SIZE_MAX, UNCONNECTED_SIZE_MAX),
             Some(_) => (usize::from(QUEUE_DEPTH_MAX), IN_CAPSULE_SIZE_MAX, TRANSFER_SIZE_MAX),
         };

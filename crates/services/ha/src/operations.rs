@@ -8,7 +8,9 @@ use crate::records::update;
 use crate::{Error, Result};
 use cairn_macros::boxed;
 use cairn_service::Store;
+use cairn_types::Level;
 use cairn_wire::mds::Severity::Info;
+use cairn_wire::mds::ask;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -184,13 +186,39 @@ pub(crate) fn depends_on(state: &State, group: &str, other: &str) -> bool {
     seen.contains(other)
 }
 
+/// As [`add`], for a definition that a user has just written.
+#[cairn_macros::boxed]
+pub async fn create(store: &Store, mut new: NewResource) -> Result<String> {
+    if let Kind::Portal { protocol, args, .. } = &mut new.kind {
+        if *protocol == Protocol::S3 {
+            // It is not stored, because the nodes of 0.5.0 would refuse it.
+            let asks_for_http = args.extract_if(.., |arg| arg == NO_TLS).count() > 0;
+            if asks_for_http == has_certificate(args) {
+                let text = format!("an s3 portal needs either --tls-cert and --tls-key among its options, or {NO_TLS}");
+                return Err(Error::Invalid(text));
+            }
+        } else if !args.is_empty() && store.handle().ask(ask::Levels).await?.cluster < PORTAL_OPTIONS_LEVEL {
+            return Err(Error::Refused("these options need a finished upgrade; run `cairn upgrade --finalize`".into()));
+        }
+    }
+    add(store, &new).await
+}
+
+pub(crate) const NO_TLS: &str = "--insecure-no-tls";
+/// Earlier nodes take options only for S3 portals.
+const PORTAL_OPTIONS_LEVEL: Level = Level(7);
+
+pub(crate) fn has_certificate(portal_args: &[String]) -> bool {
+    portal_args.iter().any(|arg| arg.starts_with("--tls-cert"))
+}
+
 pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource) -> Result<String> {
     let state = &snapshot.state;
     let name = new.group.clone().unwrap_or_else(|| new.name.clone());
     let timeout_seconds = new.timeout_seconds.unwrap_or(new.kind.default_timeout_seconds());
     let resource =
         Resource { name: new.name.clone(), kind: new.kind.clone(), memory_bytes: new.memory_bytes, timeout_seconds };
-    resource.check_new().and_then(|()| check_name("group", &name))?;
+    resource.check().and_then(|()| check_name("group", &name))?;
     check_unique(state, &name, &resource)?;
     check_allowed(state, &resource)?;
     let mut group = match state.groups.get(&name) {

@@ -48,7 +48,7 @@ impl Portal {
                 spawn(async move { drop(reply.send(link.call(record).await)) });
             }
         });
-        server.run(Vec::new()).await;
+        server.run(Vec::new(), Default::default()).await;
     }
 
     /// Only a server that leads accepts a client.

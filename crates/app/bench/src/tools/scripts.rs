@@ -103,7 +103,7 @@ pub const OBJECTS: [Script; 4] = [
     Script {
         name: "rclone touch",
         program: "rclone",
-        timed: r#"rclone -q touch -R -t 2020-02-15T00:00:00 "s3:tools/$TREE""#,
+        timed: r#"rclone -q touch -R -t 2020-02-15T00:00:00 "s3:tools/$TREE/""#,
         check: r#"test "$(rclone -q lsf -R --files-only --format t "s3:tools/$TREE" | cut -c-7 | sort -u)" = 2020-02"#,
     },
     Script {

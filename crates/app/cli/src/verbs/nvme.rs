@@ -215,7 +215,7 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
         super::hardening::warn(&handle.store(), UnsafeSetting::NVME).await;
     }
     match command {
-        Action::Create { .. } => report_with_logins(handle, subsystem, &[]).await,
+        Action::Create { .. } | Action::Set { .. } => report_with_logins(handle, subsystem, &[]).await,
         _ => Ok(report(subsystem)),
     }
 }
@@ -223,7 +223,9 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
 /// For the given hosts, or without any for all.
 async fn instructions(handle: &Handle, name: &str, hosts: &[String]) -> Result<cairn_target::Instructions> {
     let mut all = config::instructions(handle, name, true).await?;
-    all.logins.retain(|login| hosts.is_empty() || login.name.as_ref().is_none_or(|name| hosts.contains(name)));
+    let is_named = |login: &cairn_target::Login| login.name.as_ref().is_some_and(|name| hosts.contains(name));
+    let has_own = all.logins.iter().any(is_named);
+    all.logins.retain(|login| hosts.is_empty() || if has_own { is_named(login) } else { login.name.is_none() });
     anyhow::ensure!(!all.logins.is_empty(), "subsystem {name} does not allow that host");
     Ok(all)
 }

@@ -32,9 +32,12 @@ pub struct NewSecret {
     pub controller_secret: Option<String>,
 }
 
-/// False during an upgrade.
-pub(super) async fn are_enforced(handle: &Handle) -> Result<bool, Error> {
-    Ok(handle.ask(ask::Levels).await?.cluster >= LEVEL)
+pub(super) async fn check_level(handle: &Handle) -> Result<(), Error> {
+    if handle.ask(ask::Levels).await?.cluster < LEVEL {
+        let text = "secrets need a finished upgrade; run `cairn upgrade --finalize`, or give --no-secret";
+        return Err(MdsError::Refused(text.to_owned()).into());
+    }
+    Ok(())
 }
 
 fn generate() -> String {
@@ -50,17 +53,19 @@ pub(super) async fn read(store: &Store, subsystem: &SubsystemRecord) -> Result<S
     Ok(stored.map(|stored| stored.value).unwrap_or_default())
 }
 
-/// Adds the write that gives secrets to exactly the hosts of `subsystem`. Those in `known` are kept.
+/// Adds the write that gives secrets to the hosts of `subsystem`. Those in `known` stay while their hosts are admitted.
 pub(super) fn write(batch: Batch, subsystem: &SubsystemRecord, mut known: SecretsRecord) -> Batch {
     if !subsystem.has_secret {
         return batch.delete(key(&subsystem.name));
     }
-    let hosts = subsystem.hosts.iter().map(String::as_str).chain(subsystem.hosts.is_empty().then_some(ANY_HOST));
-    let entry = |host: &str| {
-        let pair = known.hosts.remove(host).unwrap_or_else(|| SecretPair { host: generate(), controller: generate() });
-        (host.to_owned(), pair)
-    };
-    batch.put(key(&subsystem.name), &SecretsRecord { hosts: hosts.map(entry).collect() })
+    let is_listless = subsystem.hosts.is_empty();
+    known.hosts.retain(|host, _| {
+        subsystem.allow_any_host || subsystem.hosts.contains(host) || (is_listless && host == ANY_HOST)
+    });
+    for host in subsystem.hosts.iter().map(String::as_str).chain(is_listless.then_some(ANY_HOST)) {
+        known.hosts.entry(host.to_owned()).or_insert_with(|| SecretPair { host: generate(), controller: generate() });
+    }
+    batch.put(key(&subsystem.name), &known)
 }
 
 /// The secrets of all subsystems that have some, by name.
@@ -90,9 +95,7 @@ pub async fn set_secret(handle: &Handle, name: &str, new: &NewSecret) -> Result<
     if pair.host == pair.controller {
         return Err(invalid("the controller's secret must differ from the host's".to_owned()));
     }
-    if !are_enforced(handle).await? {
-        return Err(MdsError::Refused("secrets need a finished upgrade; run `cairn upgrade --finalize`".into()).into());
-    }
+    check_level(handle).await?;
     let is_given = new.secret.is_some() || new.controller_secret.is_some();
     let change = |record: &mut SubsystemRecord, known: &mut SecretsRecord| {
         record.has_secret = true;
@@ -121,7 +124,10 @@ pub async fn instructions(handle: &Handle, name: &str, reveals: bool) -> Result<
     let is_loopback_only = record.hosts.is_empty() && !record.allow_any_host;
     let reachable =
         Reachable::among(&cairn_target::ports(&store, "nvme").await?, is_loopback_only, "nvme", PORT_DEFAULT);
-    let hosts = record.hosts.iter().cloned().map(Some).chain(record.hosts.is_empty().then_some(None));
+    // A host keeps its own secrets when the subsystem is opened to all.
+    let mut named = record.hosts.clone();
+    named.extend(known.hosts.keys().filter(|host| *host != ANY_HOST).cloned());
+    let hosts = named.into_iter().map(Some).chain(record.hosts.is_empty().then_some(None));
     let login = |name: Option<String>| {
         let pair = known.hosts.remove(name.as_deref().unwrap_or(ANY_HOST));
         let (secret, controller_secret) = pair.map(|pair| (pair.host, pair.controller)).unzip();
@@ -134,7 +140,6 @@ pub async fn instructions(handle: &Handle, name: &str, reveals: bool) -> Result<
 
 fn commands(subsystem: &SubsystemRecord, login: &Login, portals: &[Portal]) -> Vec<String> {
     let mut options = format!("-n {}", shell_quote(&subsystem.nqn));
-    options.extend(login.name.iter().map(|host| format!(" -q {}", shell_quote(host))));
     if subsystem.has_secret {
         let [host, controller] =
             [&login.secret, &login.controller_secret].map(|it| it.as_deref().unwrap_or(Login::HIDDEN));

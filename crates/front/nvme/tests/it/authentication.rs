@@ -57,12 +57,12 @@ fn a_queue_serves_and_disturbs_nothing_before_it_has_authenticated() {
 }
 
 #[test]
-fn a_connection_that_never_authenticates_returns_its_controller_id() {
+fn connections_that_never_authenticate_lock_no_host_out() {
     let target = Target::start();
     require(&target, &[(1, 1)]);
-    for _ in 0..300 {
-        Queue::connect_only(&target.options(1), Connect::ANY_CONTROLLER, 0).unwrap();
-        target.wait_until(|it| it.server.connection_count() == 0);
-    }
+    let mut early = Host::connect(&knowing(&target, 1, 1)).unwrap();
+    let connect = |_| Queue::connect_only(&target.options(1), Connect::ANY_CONTROLLER, 0).unwrap();
+    let _unproven: Vec<_> = (0..300).map(connect).collect();
     Host::connect(&knowing(&target, 1, 1)).unwrap();
+    early.io_queue().unwrap();
 }

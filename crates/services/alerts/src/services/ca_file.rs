@@ -34,7 +34,9 @@ impl CaFile {
             let Some(certificate) = &service.certificate else { continue };
             let name = format!("{} on {} at {}", service.kind, escape(&service.host), service.address);
             let Some(root) = &certificate.root else {
-                file.notes.push(format!("{name} is left out: its certificate is from an authority"));
+                file.notes.push(format!(
+                    "{name} is left out: its certificate is from an authority, or it runs release 0.5.0"
+                ));
                 continue;
             };
             if *by_subject.entry(cairn_reload::subject_of(root)).or_insert(root) != root {

@@ -11,6 +11,7 @@ use crate::cores::monitors::Monitors;
 use crate::cores::prober::{Remedy, Sighting};
 use crate::cores::supervisor::Action;
 use crate::model::{Kind, Protocol, Resource};
+use crate::operations::{NO_TLS, has_certificate};
 use cairn_macros::boxed;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -209,7 +210,7 @@ impl Job {
                     command.arg(format!("--name=portal.{}", self.resource.name));
                 }
                 command.args(args);
-                command.args(self.resource.leaves_tls_open().then_some("--insecure-no-tls"));
+                command.args((protocol == Protocol::S3 && !has_certificate(args)).then_some(NO_TLS));
                 if protocol == Protocol::Nfs && listen.port() != PORT_MAPPER_PORT {
                     let mapper = SocketAddr::new(listen.ip(), PORT_MAPPER_PORT);
                     match std::net::TcpListener::bind(mapper) {

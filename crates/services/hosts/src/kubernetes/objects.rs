@@ -49,6 +49,10 @@ impl Objects {
         Ok(Self { settings: Settings::read()?, api: ApiServer::of_this_pod()? })
     }
 
+    pub fn namespace(&self) -> &str {
+        &self.api.namespace
+    }
+
     fn path(&self, resource: &str, name: &str) -> String {
         format!("/api/v1/namespaces/{}/{resource}{name}", self.api.namespace)
     }

@@ -148,7 +148,6 @@ impl Servers<'_> {
         if placed.iter().any(|other| other.options.exposes_http(other.service)) {
             return "--tls=false".to_owned();
         }
-        let settings = self.host.settings();
-        format!("--domain={}-s3.{}.svc", settings.text("release"), settings.namespace)
+        format!("--domain={}-s3.{}.svc", self.host.settings().text("release"), self.host.objects.namespace())
     }
 }

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const MARK: &str = "# Written by the Cairn agent. Change it with `cairn service add`.\n";
+const NO_TLS: &str = " --insecure-no-tls";
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
 const DEPARTURE_ROUNDS: u8 = 3;
 /// The exit code of a process that an operator has revoked.
@@ -84,6 +85,17 @@ impl Runner {
             self.seen.extend(now.map(|now| (kind, now)));
         }
         self.seen.iter().map(|(kind, (_, report))| (kind.to_string(), report.clone())).collect()
+    }
+}
+
+/// An upgrade restarts a gateway before its agent, and the agent of 0.5.0 wrote no option for plain HTTP.
+pub(crate) fn keep_plain_http(units: &Units, unit: &str) -> Result<()> {
+    let gateway = Service { units, kind: Kind::S3, address: None };
+    let lacks_choice =
+        |text: &String| text.starts_with(MARK) && !text.contains(" --tls-cert ") && !text.contains(NO_TLS);
+    match gateway.settings().filter(|text| unit == gateway.unit() && lacks_choice(text)) {
+        Some(text) => write_file(&gateway.settings_file(), &format!("{}{NO_TLS}\n", text.trim_end()), 0o644),
+        None => Ok(()),
     }
 }
 
@@ -191,7 +203,7 @@ impl Service<'_> {
         arguments.extend(options.domains.iter().map(|domain| format!(" --domain={domain}")));
         arguments.extend(tls.iter().map(|(cert, key, _)| format!(" --tls-cert {cert} --tls-key {key}")));
         if options.exposes_http(self.kind) {
-            arguments.push_str(" --insecure-no-tls");
+            arguments.push_str(NO_TLS);
         }
         arguments.extend(options.allow_group.iter().map(|group| format!(" --allow-group={group}")));
         let endpoint = match (self.kind, &tls) {

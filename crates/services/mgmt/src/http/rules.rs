@@ -208,7 +208,7 @@ mod tests {
                 let known = fields(&document, &operation["requestBody"]["content"]["application/json"]["schema"]);
                 for name in Rules::in_document(operation).recorded {
                     let is_secret = ["password", "secret", "token", "url"].iter().any(|word| name.contains(word));
-                    assert!(known.contains(&name) && !is_secret, "{path}: {name}");
+                    assert!(known.contains(&name) && (!is_secret || name == "no_secret"), "{path}: {name}");
                 }
             }
         }

@@ -66,7 +66,7 @@ async fn add_ha_resource(
     app: App,
     Json(new): Json<NewResource>,
 ) -> ApiResult<(StatusCode, Json<GroupStatus>)> {
-    Ok((StatusCode::CREATED, group(&app, &operations::add(&app.store, &new).await?).await?))
+    Ok((StatusCode::CREATED, group(&app, &operations::create(&app.store, new).await?).await?))
 }
 
 /// Removes a resource or a whole group. It disappears once it has stopped.

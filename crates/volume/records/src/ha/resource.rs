@@ -11,7 +11,8 @@ const UNIT_SIZE_MAX: usize = 255;
 const ARGUMENTS_MAX: usize = 32;
 const TIMEOUT_SECONDS_MAX: u64 = 3600;
 /// The options that a portal passes on. Others could select another cluster, or listen on another address.
-const S3_OPTIONS: [&str; 6] = ["--domain", "--tls-cert", "--tls-key", "--insecure-no-tls", "--shards", "--template"];
+const S3_OPTIONS: [&str; 5] = ["--domain", "--tls-cert", "--tls-key", "--shards", "--template"];
+const OTHER_OPTIONS: [&str; 1] = ["--allow-group"];
 
 /// Why the definition of a resource, or a name or address in it, is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -250,17 +251,19 @@ pub fn check_unit(name: &str) -> Result<(), DefinitionError> {
 }
 
 fn check_portal_args(protocol: Protocol, args: &[String]) -> Result<(), DefinitionError> {
+    let options = if protocol == Protocol::S3 { &S3_OPTIONS[..] } else { &OTHER_OPTIONS };
     for arg in args {
         let option = arg.split_once('=').map_or(arg.as_str(), |(option, _)| option);
-        if protocol != Protocol::S3 {
-            return Err(DefinitionError(format!("an {} portal takes no arguments", protocol.name())));
-        }
-        if option.starts_with('-') && !S3_OPTIONS.contains(&option) {
+        if option.starts_with('-') && !options.contains(&option) {
             return Err(DefinitionError(format!(
-                "an s3 portal does not take {option:?}; its options are {}",
-                S3_OPTIONS.join(", ")
+                "an {} portal does not take {option:?}; its options are {}",
+                protocol.name(),
+                options.join(", ")
             )));
         }
+    }
+    if args.first().is_some_and(|first| !first.starts_with('-')) {
+        return Err(DefinitionError(format!("an {} portal takes only options", protocol.name())));
     }
     Ok(())
 }
@@ -270,21 +273,6 @@ fn is_uuid(text: &str) -> bool {
 }
 
 impl Resource {
-    /// True for an S3 portal whose options neither give a certificate nor ask for plain HTTP, as 0.5.0 stored them.
-    pub fn leaves_tls_open(&self) -> bool {
-        let decides = |arg: &String| arg.starts_with("--tls-cert") || arg == "--insecure-no-tls";
-        matches!(&self.kind, Kind::Portal { protocol: Protocol::S3, args, .. } if !args.iter().any(decides))
-    }
-
-    /// As [`Resource::check`], for one that is being added.
-    pub fn check_new(&self) -> Result<(), DefinitionError> {
-        if self.leaves_tls_open() {
-            let text = "an s3 portal needs --tls-cert and --tls-key among its options, or --insecure-no-tls";
-            return Err(DefinitionError(text.to_owned()));
-        }
-        self.check()
-    }
-
     /// Checks the definition. Hosts check it again before they act on it.
     pub fn check(&self) -> Result<(), DefinitionError> {
         check_name("resource", &self.name)?;
@@ -370,6 +358,7 @@ mod tests {
         for (protocol, line, expected) in [
             (Protocol::Iscsi, "", true),
             (Protocol::Iscsi, "-c other", false),
+            (Protocol::Iscsi, "--allow-group kvm", true),
             (Protocol::Nvme, "--listen 0.0.0.0:4420", false),
             (Protocol::S3, "--domain s3.example --shards=4", true),
             (Protocol::S3, "--domain s3.example -cother", false),

@@ -174,7 +174,7 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<Report> {
         let host = host(context)?;
         inspect_here(&host, &mut new).await?;
         let volumes = volumes_of(cluster, &host, args).await?;
-        let group = operations::add(store, &new).await?;
+        let group = operations::create(store, new.clone()).await?;
         for volume in volumes {
             let tags = vec![(HA_RESOURCE_TAG.to_owned(), Some(new.name.clone()))];
             cairn_admin::volumes::set(cluster, volume, VolumeChange { tags, ..VolumeChange::default() }).await?;
