@@ -8,6 +8,8 @@ use rustls::pki_types::pem::PemObject;
 const ISSUER: usize = 2;
 const VALIDITY: usize = 3;
 const SUBJECT: usize = 4;
+/// The encoded object identifier 2.5.29.35.
+const AUTHORITY_KEY_ID: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
 /// Bytes in a line of 64 characters.
 const PEM_LINE_SIZE: usize = 48;
 
@@ -22,12 +24,20 @@ fn field(certificate: &[u8], position: usize) -> Option<Vec<u8>> {
     signed.into_iter().nth(position + usize::from(has_version))
 }
 
-/// The end of its validity, in seconds since 1970.
-pub(crate) fn not_after(certificate: &[u8]) -> Option<u64> {
-    let end = elements(&field(certificate, VALIDITY)?)?.pop()?;
-    let short = yasna::parse_der(&end, |it| it.read_utctime()).map(|time| time.datetime().unix_timestamp());
-    let long = |_| yasna::parse_der(&end, |it| it.read_generalized_time()).map(|time| time.datetime().unix_timestamp());
-    short.or_else(long).ok()?.try_into().ok()
+/// The start and the end of its validity, in seconds since 1970.
+pub(crate) fn validity(certificate: &[u8]) -> Option<[u64; 2]> {
+    let seconds = |time: &Vec<u8>| {
+        let short = yasna::parse_der(time, |it| it.read_utctime()).map(|it| it.datetime().unix_timestamp());
+        let long = |_| yasna::parse_der(time, |it| it.read_generalized_time()).map(|it| it.datetime().unix_timestamp());
+        short.or_else(long).ok().map(|seconds| seconds.try_into().unwrap_or(0))
+    };
+    let times = elements(&field(certificate, VALIDITY)?)?;
+    Some([seconds(times.first()?)?, seconds(times.last()?)?])
+}
+
+/// True if a certificate of this chain has the name of the issuer of `certificate`.
+pub(crate) fn has_issuer_of(chain: &[CertificateDer<'_>], certificate: &[u8]) -> bool {
+    chain.iter().any(|other| field(other, SUBJECT) == field(certificate, ISSUER))
 }
 
 /// The certificate as PEM, if it is its own issuer.
@@ -38,7 +48,9 @@ pub(crate) fn root_pem(certificate: &[u8]) -> Option<String> {
     })
 }
 
-/// The encoded subject of a certificate in PEM.
-pub fn subject_of(pem: &str) -> Option<Vec<u8>> {
-    field(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?, SUBJECT)
+/// The encoded subject of a certificate in PEM that has no authority key identifier. OpenSSL then goes by that alone.
+pub fn bare_subject(pem: &str) -> Option<Vec<u8>> {
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let has_identifier = certificate.windows(AUTHORITY_KEY_ID.len()).any(|bytes| bytes == AUTHORITY_KEY_ID);
+    field(&certificate, SUBJECT).filter(|_| !has_identifier)
 }

@@ -1,6 +1,6 @@
 //! From PEM files to the configuration of a TLS server.
 
-use crate::certificate::not_after;
+use crate::certificate::{has_issuer_of, validity};
 use crate::pem::{self, Unusable};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -30,6 +30,12 @@ pub enum TlsError {
     Order(PathBuf),
     #[error("the key in {key} does not belong to the certificate in {certificate}")]
     Mismatch { certificate: PathBuf, key: PathBuf },
+    #[error("the chain in {0} lacks the certificate that has signed the server's own")]
+    Issuer(PathBuf),
+    #[error("a certificate in {0} has expired")]
+    Expired(PathBuf),
+    #[error("a certificate in {0} is not valid yet")]
+    Early(PathBuf),
     #[error("the first certificate in {0} is damaged, or not of X.509 version 3")]
     Certificate(PathBuf, #[source] rustls::Error),
     #[error("set up TLS with these files")]
@@ -88,6 +94,25 @@ pub struct Loaded {
     pub key: Arc<CertifiedKey>,
     /// The earliest end of a certificate in the chain, in seconds since 1970.
     pub expires: Option<u64>,
+    /// The latest start of one.
+    pub begins: Option<u64>,
+}
+
+impl Loaded {
+    /// Refuses to replace `old` with a chain that its clients would reject at the time `now`.
+    pub fn check_renewal(&self, old: &Self, now: u64, path: &Path) -> Result<(), TlsError> {
+        let has_expired = |it: &Self| it.expires.is_some_and(|end| end < now);
+        let leaf = &self.key.cert[0];
+        match () {
+            () if has_expired(old) => Ok(()),
+            () if has_expired(self) => Err(TlsError::Expired(path.to_owned())),
+            () if self.begins.is_some_and(|start| start > now) => Err(TlsError::Early(path.to_owned())),
+            () if !has_issuer_of(&self.key.cert, leaf) && has_issuer_of(&old.key.cert[1..], leaf) => {
+                Err(TlsError::Issuer(path.to_owned()))
+            }
+            () => Ok(()),
+        }
+    }
 }
 
 impl Files {
@@ -103,7 +128,9 @@ impl Files {
 
     pub fn load(&self) -> Result<Loaded, TlsError> {
         let chain = self.certificate.certificates()?;
-        let expires = chain.iter().filter_map(|certificate| not_after(certificate)).min();
+        let periods = || chain.iter().filter_map(|certificate| validity(certificate));
+        let begins = periods().map(|[start, _]| start).max();
+        let expires = periods().map(|[_, end]| end).min();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = Arc::new(self.certified_key(chain, &provider)?);
         let builder =
@@ -118,7 +145,7 @@ impl Files {
             }
         };
         let config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&key))));
-        Ok(Loaded { config: Arc::new(config), key, expires })
+        Ok(Loaded { config: Arc::new(config), key, expires, begins })
     }
 
     fn certified_key(
@@ -133,6 +160,7 @@ impl Files {
             |one: &CertificateDer<'static>| CertifiedKey::new(vec![one.clone()], Arc::clone(&signer)).keys_match();
         let certificate = self.certificate.path.clone();
         match check(&chain[0]) {
+            Ok(()) if chain.len() > 1 && !has_issuer_of(&chain, &chain[0]) => Err(TlsError::Issuer(certificate)),
             Ok(()) => Ok(CertifiedKey::new(chain, signer)),
             Err(_) if chain.iter().any(|other| check(other).is_ok()) => Err(TlsError::Order(certificate)),
             Err(rustls::Error::InconsistentKeys(_)) => {
@@ -140,5 +168,44 @@ impl Files {
             }
             Err(error) => Err(TlsError::Certificate(certificate, error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{CertificateParams, CertifiedIssuer, DnType, KeyPair, date_time_ymd};
+
+    const YEAR_2027: u64 = 1_800_000_000;
+
+    fn parameters(name: &str, [first, last]: [i32; 2]) -> CertificateParams {
+        let mut parameters = CertificateParams::default();
+        parameters.distinguished_name.push(DnType::CommonName, name);
+        parameters.not_before = date_time_ymd(first, 1, 1);
+        parameters.not_after = date_time_ymd(last, 1, 1);
+        parameters
+    }
+
+    #[test]
+    fn a_renewal_that_clients_would_reject_is_refused() {
+        let [issuer, stranger] = ["issuer", "stranger"].map(|name| {
+            CertifiedIssuer::self_signed(parameters(name, [2020, 2040]), KeyPair::generate().unwrap()).unwrap()
+        });
+        let load = |years, rest: &str| {
+            let key = KeyPair::generate().unwrap();
+            let leaf = parameters("leaf", years).signed_by(&key, &issuer).unwrap();
+            let pem = |text| Pem { path: PathBuf::new(), text: Ok(text) };
+            Files { certificate: pem(leaf.pem() + rest), key: pem(key.serialize_pem()), client_authority: None }.load()
+        };
+        let renews = |old: &Loaded, years, rest| load(years, rest)?.check_renewal(old, YEAR_2027, Path::new(""));
+        let chain = issuer.pem();
+        let other = stranger.pem();
+        let old = load([2026, 2028], &chain).unwrap();
+        assert!(renews(&old, [2026, 2030], &chain).is_ok());
+        assert!(matches!(renews(&old, [2020, 2021], &chain), Err(TlsError::Expired(_))));
+        assert!(matches!(renews(&old, [2029, 2030], &chain), Err(TlsError::Early(_))));
+        assert!(matches!(renews(&old, [2026, 2030], ""), Err(TlsError::Issuer(_))));
+        assert!(matches!(renews(&old, [2026, 2030], &other), Err(TlsError::Issuer(_))));
+        assert!(renews(&load([2020, 2021], &chain).unwrap(), [2026, 2030], "").is_ok());
     }
 }

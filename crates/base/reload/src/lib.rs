@@ -9,7 +9,7 @@ mod pem;
 mod tls;
 mod watcher;
 
-pub use certificate::subject_of;
+pub use certificate::bare_subject;
 pub use files::TlsError;
 pub use pem::Unusable;
 pub use tls::{Certificate, ServerTls};

@@ -2,9 +2,11 @@
 
 use crate::files::{Files, Loaded, TlsError};
 use rustls::ServerConfig;
+use rustls::pki_types::UnixTime;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 /// A certificate that is being served.
@@ -22,6 +24,8 @@ pub struct ServerTls {
     path: PathBuf,
     /// As last read, whether they could be used or not, so that a fault is logged once.
     files: Mutex<Files>,
+    /// The files have a certificate that is not valid yet, so they are tried again although they stay the same.
+    is_waiting: AtomicBool,
     loaded: RwLock<Loaded>,
 }
 
@@ -33,7 +37,12 @@ impl ServerTls {
     pub fn load(certificate: &Path, key: &Path, client_authority: Option<&Path>) -> Result<Arc<Self>, TlsError> {
         let files = Files::read(certificate, key, client_authority);
         let path = std::path::absolute(certificate).unwrap_or_else(|_| certificate.to_owned());
-        let tls = Arc::new(Self { path, loaded: RwLock::new(files.load()?), files: Mutex::new(files) });
+        let tls = Arc::new(Self {
+            path,
+            loaded: RwLock::new(files.load()?),
+            files: Mutex::new(files),
+            is_waiting: false.into(),
+        });
         crate::watcher::watch(&tls);
         Ok(tls)
     }
@@ -58,11 +67,16 @@ impl ServerTls {
     pub(crate) fn reload(&self, is_asked: bool) {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         let new = files.again();
-        if new == *files && !is_asked {
+        let is_news = new != *files || is_asked;
+        if !is_news && !self.is_waiting.load(Relaxed) {
             return;
         }
         *files = new;
-        match files.load() {
+        let now = UnixTime::now().as_secs();
+        let renewal = files.load().and_then(|new| new.check_renewal(&self.loaded(), now, &self.path).map(|()| new));
+        self.is_waiting.store(matches!(renewal, Err(TlsError::Early(_))), Relaxed);
+        match renewal {
+            Err(_) if !is_news => {}
             Ok(loaded) => {
                 *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
                 tracing::info!("loaded the certificate {}", self.path.display());

@@ -8,11 +8,16 @@ use cairn_types::text::escape;
 pub(super) fn script(instructions: &Instructions) -> String {
     let mut lines: Vec<String> = instructions.notes.iter().map(|note| format!("# {note}")).collect();
     for login in &instructions.logins {
-        let name = login.name.as_ref().map(|name| format!(" {}", escape(name))).unwrap_or_default();
+        let name = login.name.as_ref().map(|name| format!(", to log in as {}", escape(name))).unwrap_or_default();
         lines.push(format!("# As root on the initiator{name}:"));
         lines.extend(login.commands.iter().cloned());
     }
     lines.join("\n")
+}
+
+/// Prints a script beside the result of a command.
+pub(super) fn show(script: &str) {
+    script.lines().for_each(|line| eprintln!("{line}"));
 }
 
 pub(super) fn report(instructions: Instructions) -> Report {

@@ -268,7 +268,7 @@ async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
             let script = initiator::script(&config::instructions(handle, name, true).await?);
             return Ok(Report::new(config::target(handle, name, false).await?, move |target| {
                 println!("{}", target.iqn);
-                eprintln!("{script}");
+                initiator::show(&script);
             }));
         }
         Iscsi::Initiator(TargetName { target }) => {

@@ -234,7 +234,7 @@ async fn report_with_logins(handle: &Handle, subsystem: Subsystem, hosts: &[Stri
     let script = initiator::script(&instructions(handle, &subsystem.name, hosts).await?);
     Ok(Report::new(subsystem, move |it| {
         print_subsystem(&it);
-        eprintln!("\n{script}");
+        initiator::show(&script);
     }))
 }
 

@@ -23,14 +23,15 @@ pub async fn instructions(handle: &Handle, name: &str, reveals: bool) -> Result<
         let own = name.as_ref().filter(|_| reveals && name == target.own_account);
         let secret = own.and_then(|user| config.accounts.get(user)).map(|account| account.secret.0.clone());
         let login = Login { name, secret, ..Login::default() };
-        Login { commands: commands(&target, &login, &reachable.portals), ..login }
+        let mutual = login.name.as_ref().and_then(|user| config.accounts.get(user)?.mutual.as_ref());
+        Login { commands: commands(&target, &login, mutual.map(|it| it.user.as_str()), &reachable.portals), ..login }
     };
     let users = target.users.iter().flatten().cloned().map(Some).chain(target.users.is_none().then_some(None));
     let logins = users.map(login).collect();
     Ok(Instructions::new(logins, reachable, !target.started))
 }
 
-fn commands(target: &Target, login: &Login, portals: &[Portal]) -> Vec<String> {
+fn commands(target: &Target, login: &Login, mutual_user: Option<&str>, portals: &[Portal]) -> Vec<String> {
     let discover = |Portal { host, port }: &Portal| {
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         format!("iscsiadm -m discovery -t sendtargets -p {}", shell_quote(address))
@@ -42,6 +43,9 @@ fn commands(target: &Target, login: &Login, portals: &[Portal]) -> Vec<String> {
         commands.push(set("authmethod", "CHAP"));
         commands.push(set("username", user));
         commands.push(set("password", login.secret.as_deref().unwrap_or(Login::HIDDEN)));
+        if let Some(user) = mutual_user {
+            commands.extend([set("username_in", user), set("password_in", "MUTUAL_SECRET")]);
+        }
         commands.extend(target.requires_sha256.then(|| set("chap_algs", "SHA256")));
     }
     commands.push(format!("{node} --login"));

@@ -39,7 +39,7 @@ impl CaFile {
                 ));
                 continue;
             };
-            if *by_subject.entry(cairn_reload::subject_of(root)).or_insert(root) != root {
+            if cairn_reload::bare_subject(root).is_some_and(|it| *by_subject.entry(it).or_insert(root) != root) {
                 file.problems.push(format!(
                     "OpenSSL will not trust {name}, because another certificate has the same subject; replace {} \
                      there, or delete it if it was generated",

@@ -82,7 +82,8 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let addr = crate::address::listen(&args.listen, PORT_DEFAULT)?;
     let tls =
         args.tls_cert.as_deref().zip(args.tls_key.as_deref()).map(|(cert, key)| Tls::load(cert, key)).transpose()?;
-    if tls.is_none() && !args.insecure_no_tls && !addr.ip().to_canonical().is_loopback() {
+    let is_exposed = tls.is_none() && !addr.ip().to_canonical().is_loopback();
+    if is_exposed && !args.insecure_no_tls {
         return Err(usage(format!(
             "--listen {addr}: without TLS, objects would cross the network unencrypted. Give --tls-cert and --tls-key, \
              or --insecure-no-tls; `cairn service create s3` generates a certificate"
@@ -116,6 +117,10 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         // The first poll installs the handlers.
         if let std::task::Poll::Ready(outcome) = futures::poll!(&mut signal) {
             return outcome;
+        }
+        if is_exposed {
+            let store = cairn_service::Handle::attach(&client, &cairn_export::attach(&client)).store();
+            crate::verbs::hardening::warn(&store, cairn_admin::hardening::UnsafeSetting::S3_HTTP).await;
         }
         let local = Local { client: client.clone(), cluster: cairn_export::attach(&client) };
         if let Some(name) = &args.template
