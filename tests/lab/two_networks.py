@@ -279,7 +279,7 @@ def starts(site: Site) -> None:
         invited = Host(site, 6)
         invited.run(f"node join {site.admin.run('node invite')} --no-mds --no-units --yes --state-dir state")
         Guest(invited.serve("late", "--shared")).step()
-        site.admin.run("project create acme")
+        site.admin.run("project create acme --own-settings")
         limited = Host(site, 8)
         limited.run(f"node join {site.admin.run('node invite --role client --manage acme')} --no-units --yes")
         limited.run(f"volume create own {BLOCK_SIZE * BLOCK_COUNT}")

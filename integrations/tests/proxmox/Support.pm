@@ -26,7 +26,7 @@ $ENV{PATH} = "$Bin/proxmox:$ENV{PATH}";    ## no critic (RequireLocalizedPunctua
 # With this variable, each node joins as a client of the project `pve`. Only `cairn` keeps full access.
 our $limited = $ENV{CAIRN_TEST_LIMITED};
 my $admin_dir = $ENV{CAIRN_CONFIG_DIR};
-cairn(qw(project create pve --quota 128M)) if $limited;
+cairn(qw(project create pve --quota 128M --own-settings)) if $limited;
 
 sub _join () {
     my $token = do {

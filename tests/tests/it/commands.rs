@@ -1,6 +1,7 @@
 //! What all commands and routes share: confirmations, `set`, `--if-not-exists`, error codes, and ambiguous input.
 
 mod creation;
+mod customers;
 mod destruction;
 mod imports;
 mod settings;

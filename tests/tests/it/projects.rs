@@ -22,7 +22,7 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     add_cs(&mut admin, 1, &addrs[1]);
     admin.wait_for("the chunk server is active", |stat| active(stat) == 1);
     admin.done(&["volume", "create", "foreign", "16M", "--replicas", "1"]);
-    admin.done(&["project", "create", "pve", "--quota", "32M"]);
+    admin.done(&["project", "create", "pve", "--quota", "32M", "--own-settings"]);
     let token = admin.done(&["node", "invite", "--role", "client", "--manage", "pve"]);
     let joined = client.cairn(&["node", "join", token.trim()]);
     assert_eq!(joined.text().trim(), "this host has joined cluster hand");
@@ -95,7 +95,7 @@ fn a_client_sees_the_health_of_its_volumes_while_a_server_is_down() {
     first_mds(&mut admin, &addrs[0]);
     add_cs(&mut admin, 1, &addrs[1]);
     admin.wait_for("the chunk server is active", |stat| active(stat) == 1);
-    admin.done(&["project", "create", "pve"]);
+    admin.done(&["project", "create", "pve", "--own-settings"]);
     let token = admin.done(&["node", "invite", "--role", "client", "--manage", "pve"]);
     client.done(&["node", "join", token.trim()]);
     client.done(&["volume", "create", "disk", "16M", "--replicas", "1"]);

@@ -109,7 +109,7 @@ fn the_example_and_the_tutorials_print_what_their_pages_show() {
     drop(quickstart);
     let _quickstart = Terminal::quickstart(&mut command, &scratch.path().join("log"));
     let _mounts = ["desk", "laptop"].map(|name| Mount(scratch.path().join(name)));
-    for page in ["first-disk.md", "first-directory.md", "first-bucket.md"] {
+    for page in ["first-disk.md", "first-directory.md", "first-bucket.md", "customers.md"] {
         tutorial::follow(page, scratch.path());
     }
 }

@@ -180,7 +180,7 @@ fn upgrade_from(old: &Release) {
 
 /// The volume joins a project while it is in use, and a new client of that project goes on with the load.
 fn hand_over_to_a_client(node: &mut Node, client: &mut Node, export: &str, load: &Load) {
-    node.done(&["project", "create", "guests"]);
+    node.done(&["project", "create", "guests", "--own-settings"]);
     node.done(&["project", "assign", "guests", "vol"]);
     let token = node.done(&["node", "invite", "--role", "client", "--use", "guests"]);
     client.done(&["node", "join", token.trim()]);

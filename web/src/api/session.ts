@@ -21,6 +21,11 @@ export function useSeesCluster(): boolean {
   return !useContext(SessionContext)?.tag;
 }
 
+/** The project to which the user or token is limited. */
+export function useOwnProject(): string | undefined {
+  return /^cairn\.project=(.*)/.exec(useContext(SessionContext)?.tag ?? "")?.[1];
+}
+
 /** The session of this browser, or null if it has none. */
 export async function readSession(): Promise<Session | null> {
   try {

@@ -1,7 +1,7 @@
 // The usage of a month, for billing.
 
 import { type Schemas, api, call, messageOf, useLive } from "../api/client";
-import { useSeesCluster } from "../api/session";
+import { useOwnProject, useSeesCluster } from "../api/session";
 import { setParameters, useChoice, useParameter } from "../lib/browser";
 import { bytes, count } from "../lib/format";
 import { Button, Segments } from "../ui/Button";
@@ -18,7 +18,7 @@ const ROWS_MAX = 1000;
 const MONTHS_KEPT = 36;
 const GIB = 2 ** 30;
 
-const OF_VOLUMES = { volume: "By volume", tag: "By tag", tier: "By tier" };
+const OF_VOLUMES = { volume: "By volume", tag: "By tag", tier: "By tier", project: "By project", template: "By template" };
 const OF_S3 = { user: "By S3 user", bucket: "By bucket" };
 
 const figure = (title: string, cell: (row: Row) => string): Column<Row> => ({ title, kind: "number", cell });
@@ -30,7 +30,7 @@ function gibHours(byteHours: number): string {
 const STORED = figure("Stored GiB-h", (row) => gibHours(row.stored_byte_hours));
 
 const VOLUME_COLUMNS: Columns<Row> = [
-  { title: "Tier", cell: (row) => `${row.tier}${row.in_trash ? ", in the trash" : ""}` },
+  { title: "Tier", cell: (row) => `${row.tier ?? ""}${row.in_trash ? ", in the trash" : ""}` },
   figure("Provisioned GiB-h", (row) => gibHours(row.provisioned_byte_hours)),
   STORED,
   figure("Raw GiB-h", (row) => gibHours(row.raw_byte_hours)),
@@ -51,6 +51,9 @@ function columnsOf(by: string, tag: string | undefined): Columns<Row> {
   return [
     (by === "volume" || by === "bucket") && { title: "Name", cell: (row) => row.name ?? <None>No bucket</None> },
     by === "volume" && { title: "ID", width: 90, cell: (row) => row.id },
+    by === "project" && { title: "Project", cell: (row) => row.project },
+    by === "project" && { title: "Kind", cell: (row) => row.kind },
+    (by === "project" || by === "template") && { title: "Template", cell: (row) => row.template ?? <None /> },
     tag !== undefined && { title: "Tag value", cell: (row) => row.tag_value ?? <None>No tag</None> },
     ...(by in OF_S3 ? S3_COLUMNS : VOLUME_COLUMNS),
   ];
@@ -67,7 +70,9 @@ function earlierMonths(): string[] {
 }
 
 export function Usage() {
-  const groupings: Record<string, string> = { ...OF_VOLUMES, ...(useSeesCluster() && OF_S3) };
+  const seesCluster = useSeesCluster();
+  const seesS3 = useOwnProject() !== undefined || seesCluster;
+  const groupings: Record<string, string> = { ...OF_VOLUMES, ...(seesS3 && OF_S3) };
   const [by, setBy] = useChoice<string>("by", ["volume", ...Object.keys(groupings)]);
   const month = useParameter("month");
   const typedTag = useParameter("tag").trim();

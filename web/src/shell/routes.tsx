@@ -1,7 +1,7 @@
 // Every view's URL, and the sections of the navigation.
 
 import { Link, Redirect, Route, Switch } from "wouter";
-import { useSeesCluster } from "../api/session";
+import { useOwnProject, useSeesCluster } from "../api/session";
 import { SingleSignOn } from "../pages/access/SingleSignOn";
 import { StoppedPermissions } from "../pages/access/Stopped";
 import { Tokens } from "../pages/access/Tokens";
@@ -34,6 +34,7 @@ import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
 import { Policies } from "../pages/protection/Policies";
 import { Replication } from "../pages/protection/Replication";
+import { ProjectPage } from "../pages/security/ProjectPage";
 import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
 import { Space } from "../pages/Space";
@@ -55,12 +56,13 @@ interface Section {
   /** Other top-level paths that belong to it. */
   also?: string[];
   /** Who sees it, if not every user. `anyone` includes tokens that are limited to a tag. */
-  audience?: "admins" | "anyone";
+  audience?: "admins" | "anyone" | "customers";
 }
 
 export const SECTIONS: Section[][] = [
   [
     { href: "/", title: "Overview", key: "o" },
+    { href: "/projects", title: "Project", key: "t", audience: "customers" },
     { href: "/hosts", title: "Hosts and disks", key: "h", also: ["/disks"] },
     {
       href: "/volumes",
@@ -102,6 +104,7 @@ function lastSegment(): string {
 
 export function Routes() {
   const seesCluster = useSeesCluster();
+  const project = useOwnProject();
   return (
     <Switch>
       <Route path="/">{seesCluster ? <Overview /> : <Redirect to="/volumes" replace />}</Route>
@@ -154,6 +157,10 @@ export function Routes() {
       <Route path="/tokens" component={Tokens} />
       <Route path="/stopped" component={StoppedPermissions} />
       <Route path="/security" component={Security} />
+      <Route path="/projects">
+        <Redirect to={project ? `/projects/${project}` : "/security"} replace />
+      </Route>
+      <Route path="/projects/:name">{({ name }) => <ProjectPage name={name} />}</Route>
       <Route path="/maintenance" component={Maintenance} />
       <Route path="/settings" component={Settings} />
       <Route>

@@ -53,6 +53,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/services/bridge", &["clusters"]),
     ("crates/services/console", &["console"]),
     ("crates/services/csi", &["csi"]),
+    ("crates/services/customers", &["commands::destruction", "readme"]),
     ("crates/services/ha", &["ha", "lifecycle"]),
     ("crates/services/hardware", &["drives", "inspect"]),
     ("crates/services/hosts", &["hosts", "operations", "services"]),

@@ -51,7 +51,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
 }
 
 async fn measure(local: &Local, config: &ClientConfig, round_count: usize) -> Result<Vec<Line>> {
-    projects::create(local, PROJECT, Default::default()).await?;
+    projects::create(local, PROJECT, projects::ProjectUpdate { own_settings: Some(true), ..Default::default() })
+        .await?;
     let mut ids = Vec::new();
     for name in ["first", "second"].map(str::to_owned) {
         ids.push(volumes::create(&local.cluster, Some(name.clone()), SPAN, Default::default()).await?);

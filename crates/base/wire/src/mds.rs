@@ -22,6 +22,7 @@ pub mod layers;
 pub mod locality;
 pub mod network;
 pub mod parameters;
+pub mod plans;
 pub mod projects;
 pub mod qos;
 pub mod quotas;

@@ -48,6 +48,9 @@ pub struct UserInfo {
     /// The limits of the user's requests and bandwidth.
     #[schema(required = false)]
     pub limits: RateLimits,
+    /// The project that the user belongs to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// An access key.
@@ -284,6 +287,7 @@ impl Catalog {
             quota: quota.apply(Quota::default()),
             keys: vec![key],
             limits: RateLimits::default(),
+            project: None,
         };
         let plan = move |view: Arc<View>| async move {
             let users = view.users().await?;
@@ -347,6 +351,24 @@ impl Catalog {
         }
         let plan = move |view: Arc<View>| async move {
             let user = change.apply(user_named(&view, name).await?);
+            Ok((save(self.audit.clone(), &user), ()))
+        };
+        self.change(plan).await
+    }
+
+    /// Refuses a project that does not exist, and any while a release runs that would drop it from a user's record.
+    pub async fn check_project(&self, project: Option<&str>) -> Result<(), Error> {
+        let Some(name) = project.filter(|name| !name.is_empty()).map(str::to_owned) else { return Ok(()) };
+        self.handle.ask(cairn_wire::mds::ask::projects::Describe { name }).await.map(drop)
+    }
+
+    /// Makes a user part of a project. An empty name stands for none.
+    #[boxed]
+    pub async fn set_project(&self, name: &str, project: &str) -> Result<(), Error> {
+        let project = Some(project).filter(|name| !name.is_empty());
+        self.check_project(project).await?;
+        let plan = move |view: Arc<View>| async move {
+            let user = User { project: project.map(str::to_owned), ..user_named(&view, name).await? };
             Ok((save(self.audit.clone(), &user), ()))
         };
         self.change(plan).await
@@ -438,6 +460,7 @@ impl Catalog {
                 usage: owned.filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),
                 quota: user.quota,
                 limits: user.limits,
+                project: user.project.clone(),
             }
         };
         let mut all: Vec<UserInfo> = users.iter().map(describe).collect();

@@ -23,8 +23,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Most shards of a store. Deleting a bucket writes a record for each in one transaction.
 pub const SHARDS_MAX: u16 = 128;
@@ -39,8 +37,6 @@ const GENERATION: &str = "s3/generation";
 const ATTEMPTS_MAX: usize = 64;
 /// No stored name is longer.
 const NAME_MAX: usize = 256;
-/// Quotas are checked against usage that is at most this old.
-const USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The shards of the store. It is written once, and the later shards are in a record of their own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,6 +170,9 @@ pub struct User {
     pub keys: Vec<Key>,
     #[serde(default, skip_serializing_if = "RateLimits::is_unlimited")]
     pub limits: RateLimits,
+    /// The project whose quota and bill include the user's buckets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// Leads from an access key to its user.
@@ -389,7 +388,7 @@ pub struct Catalog {
     recency: Mutex<Recency>,
     /// Keeps the changes of this process from conflicting with each other.
     changing: tokio::sync::Mutex<()>,
-    usage: tokio::sync::Mutex<Option<(Instant, BTreeMap<u64, Usage>)>>,
+    pub(crate) admissions: crate::quota::Admissions,
 }
 
 impl Catalog {
@@ -405,7 +404,7 @@ impl Catalog {
             finished: Default::default(),
             recency: Mutex::default(),
             changing: Default::default(),
-            usage: Default::default(),
+            admissions: Default::default(),
         }
     }
 
@@ -635,24 +634,6 @@ impl Catalog {
             bytes: limits.iter().filter_map(|(quota, used)| Some(quota.bytes?.saturating_sub(used.bytes))).min(),
             objects: limits.iter().filter_map(|(quota, used)| Some(quota.objects?.saturating_sub(used.objects))).min(),
         })
-    }
-
-    /// Whether the quotas of a bucket and of its owner leave room for `more`.
-    pub async fn admits(&self, bucket: &Bucket, more: Usage) -> Result<bool, Error> {
-        let view = self.view();
-        let user_quota = view.user(&bucket.owner).await?.map(|user| user.quota).unwrap_or_default();
-        if (bucket.quota, user_quota) == Default::default() {
-            return Ok(true);
-        }
-        let buckets = view.buckets().await?;
-        let mut cached = self.usage.lock().await;
-        let (_, usage) = match cached.take().filter(|(read, _)| read.elapsed() < USAGE_AGE_MAX) {
-            Some(recent) => cached.insert(recent),
-            None => cached.insert((Instant::now(), self.usage().await?)),
-        };
-        let of = |bucket: &Bucket| usage.get(&bucket.id).copied().unwrap_or_default();
-        let of_user = buckets.iter().filter(|it| it.owner == bucket.owner).map(of).sum();
-        Ok(bucket.quota.admits(of(bucket), more) && user_quota.admits(of_user, more))
     }
 }
 

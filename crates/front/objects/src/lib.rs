@@ -26,6 +26,7 @@ mod objects;
 pub mod policy;
 #[doc(hidden)] // Public for the schema lock and a fuzz target.
 pub mod protocol;
+pub mod quota;
 pub mod rates;
 mod recency;
 mod scheme;

@@ -51,6 +51,7 @@ mod lost_writes;
 mod marks;
 mod membership;
 mod network;
+mod plans;
 mod probe;
 mod raise;
 pub mod redb_base;

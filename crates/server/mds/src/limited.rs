@@ -74,6 +74,12 @@ impl MdsCore {
         if let MdsRequest::Service(ServiceRequest::Report { source, body }) = &mut call.request {
             crate::reports::confine(&self.meta.view_of(key), source, body)?;
         }
+        if crate::plans::applies_to(&call.request) && self.leading {
+            if !self.has_current_state() {
+                return Err(MdsError::Unavailable("the new leader is catching up".to_owned()));
+            }
+            crate::plans::enforce(&self.meta, &self.meta.view_of(key), &mut call.request)?;
+        }
         let opens = matches!(call.request, MdsRequest::SessionOpen { .. });
         if call.request.is_read() || opens {
             if opens || self.meta.limited_key_of(call.session) != Some(key) {

@@ -99,6 +99,7 @@ impl Agent {
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
                 never = cairn_admin::recovered::forget_overtaken(handle.clone()) => match never {},
                 () = cairn_admin::billing::VOLUMES.run(&local) => {}
+                () = cairn_customers::usage::PROJECTS.run(&local) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
                 never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},

@@ -58,6 +58,7 @@ pub enum Subject {
     Host(String),
     /// The network between two hosts, as `HOST_HOST`.
     Path(String),
+    Project(String),
 }
 
 fn is_in_drive_name(c: char) -> bool {
@@ -99,6 +100,7 @@ impl Subject {
             "service" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Service(id.to_owned())),
             "host" if !id.is_empty() && id.chars().all(is_in_drive_name) => Some(Self::Host(id.to_owned())),
             "path" if id.contains('_') && id.chars().all(is_in_drive_name) => Some(Self::Path(id.to_owned())),
+            "project" if cairn_wire::mds::projects::check_name(id).is_ok() => Some(Self::Project(id.to_owned())),
             _ => None,
         }
     }
@@ -116,6 +118,7 @@ impl Subject {
             | Self::Drive(name)
             | Self::Service(name)
             | Self::Host(name)
+            | Self::Project(name)
             | Self::Path(name) => {
                 format!("{rule}:{name}")
             }
@@ -137,6 +140,7 @@ impl fmt::Display for Subject {
             Self::Service(name) => write!(f, "service {name}"),
             Self::Host(name) => write!(f, "host {name}"),
             Self::Path(name) => write!(f, "path {name}"),
+            Self::Project(name) => write!(f, "project {name}"),
         }
     }
 }

@@ -58,6 +58,7 @@ pub fn view() -> View {
         recovery_hold: false,
         losses: Vec::new(),
         quota: None,
+        projects: Vec::new(),
         audit: Default::default(),
         shortfalls: Vec::new(),
         repair_warning: None,

@@ -6,6 +6,7 @@ use crate::timeline::CODES;
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::hardening::{self, Audit};
 use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::projects::Project;
 use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
 use cairn_macros::boxed;
@@ -52,6 +53,8 @@ pub struct Observer {
     drives: Option<(Vec<Drive>, Instant)>,
     /// With the time at which it is made again.
     audit: Option<(Audit, Instant)>,
+    /// With the time at which they are read again.
+    projects: Option<(Vec<Project>, Instant)>,
     unprotected: Vec<String>,
     next_coverage: Option<Instant>,
     groups: Vec<Group>,
@@ -153,6 +156,7 @@ impl Observer {
                 cairn_admin::damage::known_losses(client).await?
             },
             quota: cairn_admin::license::quota(&config),
+            projects: self.projects(local).await?,
             audit: self.audit(local).await?,
             stat,
             jobs,
@@ -185,6 +189,14 @@ impl Observer {
         }
         let rest = (begun.elapsed() * COVERAGE_REST_FACTOR).clamp(COVERAGE_REST_MIN, COVERAGE_REST_MAX);
         self.next_coverage = Some(Instant::now() + rest);
+    }
+
+    async fn projects(&mut self, local: &Local) -> Result<Vec<Project>, Error> {
+        let known = match self.projects.take().filter(|(_, until)| Instant::now() < *until) {
+            Some(known) => known,
+            None => (cairn_admin::projects::list(local).await?, Instant::now() + SCAN_PERIOD),
+        };
+        Ok(self.projects.insert(known).0.clone())
     }
 
     async fn audit(&mut self, local: &Local) -> Result<Audit, Error> {

@@ -27,6 +27,7 @@ pub struct View {
     pub losses: Vec<cairn_wire::mds::damage::Loss>,
     /// The capacity quota in bytes.
     pub quota: Option<u64>,
+    pub projects: Vec<cairn_admin::projects::Project>,
     /// The unsafe settings.
     pub audit: cairn_admin::hardening::Audit,
     /// Placements that cannot be met.

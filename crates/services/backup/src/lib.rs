@@ -30,6 +30,7 @@ mod newest;
 mod objects;
 pub mod offline;
 mod omissions;
+pub mod owned;
 pub mod policies;
 pub mod policy_losses;
 mod presence;

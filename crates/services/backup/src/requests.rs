@@ -9,27 +9,28 @@ pub(crate) use restores::restore_named;
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};
-use crate::cuts;
 use crate::format::{BackupId, Series};
 use crate::repository::Listed;
 use crate::targets::{self, BackupTarget};
 use crate::tasks::{self, Task, save};
+use crate::{cuts, owned};
 use cairn_admin::access::Scope;
 use cairn_admin::backup_jobs::{self, BackupJob};
 use cairn_admin::dependents::VM_TAG;
 use cairn_admin::freeze;
 use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
-use cairn_admin::{Error, Local, Result, keys, volumes};
+use cairn_admin::{Error, Local, Result, keys, plans, projects, volumes};
 use cairn_layers::admin::Target;
 use cairn_macros::boxed;
 use cairn_types::Timestamp;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::projects::PROJECT_TAG;
 use serde::Deserialize;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 /// Volumes, backups or tags that one request names.
@@ -100,6 +101,16 @@ impl<'a> Order<'a> {
         Ok(Some(keys::find(local, key).await?.id))
     }
 
+    /// The ids of a project's keys, which replace the key of the target so that they alone open the project's data.
+    async fn own_keys(&self, local: &Local, project: &str) -> Result<Vec<String>> {
+        if self.key != self.target.encryption_key.as_deref()
+            || plans::terms(&local.cluster, project).await?.own_settings
+        {
+            return Ok(Vec::new());
+        }
+        Ok(projects::find(&local.cluster, project).await?.0.keys.iter().map(ToString::to_string).collect())
+    }
+
     fn job(&self, local: &Local, series: &Series, name: &str, subject: &str, task: &Task) -> BackupJob {
         let job = tasks::job(local, &self.target.name, series, name, task);
         let subject = format!("{subject} to {}", self.target.name);
@@ -154,7 +165,19 @@ impl<'a> Order<'a> {
     /// `is_own` says that the snapshots were taken for these jobs.
     async fn queue(&self, local: &Local, key: Option<&String>, all: &[SnapshotInfo], is_own: bool) -> Result<Vec<Job>> {
         let details = local.cluster.details(&Vec::from_iter(all.iter().map(|it| it.volume))).await?;
-        let job = |(snapshot, details): (&SnapshotInfo, cairn_wire::mds::catalog::VolumeDetails)| {
+        let members = all.iter().zip(&details).filter_map(|(snapshot, details)| {
+            Some((details.tags.get(PROJECT_TAG)?.as_str(), Series::own(local, snapshot.volume.0)))
+        });
+        let members = Vec::from_iter(members);
+        owned::note(local, &members).await?;
+        let mut own_keys = BTreeMap::new();
+        for name in BTreeSet::from_iter(members.iter().map(|(name, _)| *name)) {
+            own_keys.insert(name, self.own_keys(local, name).await?);
+        }
+        let job = |(snapshot, details): (&SnapshotInfo, &cairn_wire::mds::catalog::VolumeDetails)| {
+            let volume_key = details.tags.get(KEY_TAG);
+            let is_own_key =
+                |id: &&String| details.tags.get(PROJECT_TAG).is_some_and(|it| own_keys[&**it].contains(id));
             let mates = Vec::from_iter(all.iter().filter(|it| it.label.name == snapshot.label.name));
             let named = mates.iter().filter(|_| (2..=NAMED_GROUP_MAX).contains(&mates.len()));
             let task = save::Save {
@@ -163,7 +186,7 @@ impl<'a> Order<'a> {
                 is_own_snapshot: is_own,
                 group: mates.iter().map(|it| it.volume.0).collect(),
                 group_names: named.map(|it| it.volume_name.clone()).collect(),
-                key: key.or_else(|| details.tags.get(KEY_TAG)).cloned(),
+                key: volume_key.filter(is_own_key).or(key).or(volume_key).cloned(),
                 full: self.full,
                 policy: self.policy.map(str::to_owned),
             };
@@ -171,7 +194,7 @@ impl<'a> Order<'a> {
             let subject = if is_own { name.clone() } else { format!("{name}@{}", snapshot.label.name) };
             self.job(local, &Series::own(local, task.volume), name, &subject, &Task::Save(task))
         };
-        backup_jobs::submit(&crate::store(local), all.iter().zip(details).map(job).collect()).await
+        backup_jobs::submit(&crate::store(local), all.iter().zip(&details).map(job).collect()).await
     }
 
     /// Queues a backup of the metadata.

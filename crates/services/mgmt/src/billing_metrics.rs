@@ -20,10 +20,10 @@ pub(crate) struct BillingMetrics {
 impl BillingMetrics {
     pub async fn read(catalog: &Catalog) -> cairn_admin::Result<Self> {
         let mut samples = Vec::new();
-        for ledger in [Ledger::Volumes, Ledger::S3] {
+        for ledger in [Ledger::Volumes, Ledger::S3, Ledger::Projects] {
             samples.extend(billing::last_sample(&catalog.handle().store(), ledger).await?.map(|time| (ledger, time)));
         }
-        let request = UsageRequest { month: "current", by: Some("user"), tag: None };
+        let request = UsageRequest { month: "current", by: Some("user"), tag: None, s3_users: None };
         let mut traffic = billing::report(catalog.handle(), &Scope::ALL, request).await?.rows;
         traffic.cold_sort_by_key(|row| std::cmp::Reverse(row.read_requests + row.write_requests));
         traffic.truncate(USERS_MAX);
@@ -33,7 +33,7 @@ impl BillingMetrics {
     }
 
     pub fn add_to(&self, out: &mut Families) {
-        let help = "When the usage of `volumes` or `s3` was last sampled for billing.";
+        let help = "When the usage of `volumes`, `s3` or `projects` was last sampled for billing.";
         let family = out.gauge("usage_sampled_timestamp_seconds", &["ledger"], help);
         for (ledger, time) in &self.samples {
             family.set(vec![ledger.name().to_owned()], time.as_secs() as f64);

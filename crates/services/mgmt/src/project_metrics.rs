@@ -29,9 +29,8 @@ impl ProjectMetrics {
             }
         };
         gauge("project_volumes", "Volumes of the project, with those in the trash.", |project| Some(project.volumes));
-        gauge("project_used_bytes", "Bytes that count against its quota.", |project| {
-            Some(project.size.saturating_add(project.files_size))
-        });
+        gauge("project_used_bytes", "Bytes that count against its quota.", |project| Some(project.used()));
+        gauge("project_stored_bytes", "Bytes of its volumes, snapshots, files, objects and backups.", |it| it.stored);
         gauge("project_quota_bytes", "Its quota, if it has one.", |project| project.quota);
         let family = out.gauge("project_hosts", &["project", "right"], "Client hosts with that right in the project.");
         for Project { name, .. } in &self.projects {

@@ -2,7 +2,7 @@
 
 use crate::placement::value;
 use crate::qos::Qos;
-use crate::{Error, Local, Result, keys, templates, volumes};
+use crate::{Error, Local, Result, keys, plans, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
 pub use cairn_export::keys::root_key;
@@ -35,7 +35,7 @@ impl RootDefaults {
 }
 
 /// Creates an empty volume for a user. It has the encoding and the key of the root directory, unless `change`, its
-/// template or `key` says otherwise.
+/// template, its project or `key` says otherwise.
 #[boxed]
 pub async fn create(
     local: &Local,
@@ -45,6 +45,7 @@ pub async fn create(
     mut change: VolumeChange,
 ) -> Result<VolumeId> {
     let root = RootDefaults::read(local).await?;
+    let project_key = plans::apply_defaults(local, &mut change).await?;
     if root.encoding.is_some() {
         let template = match &change.template {
             Some(name) => templates::get(&local.cluster, name).await?.settings,
@@ -56,7 +57,7 @@ pub async fn create(
         }
     }
     let key = match key {
-        None => root.key,
+        None => project_key.or(root.key),
         Some(name) => match keys::id_of(local, name).await {
             Err(error) if name == NO_KEY && error.is_not_found() => None,
             id => Some(id?),

@@ -38,6 +38,7 @@ pub mod network;
 pub mod nodes;
 pub mod outbound;
 pub mod placement;
+pub mod plans;
 pub mod projects;
 pub mod protection;
 pub mod qos;

@@ -1,11 +1,13 @@
 //! Projects, and the rights of client hosts in them. Design: `docs/design/projects.md`.
 
-use crate::access::tokens;
 use crate::nodes::{self, ClusterNode};
-use crate::{Error, Local, Result, directories, keys, settings, templates, volumes};
+use crate::plans::{self, Stored, Terms};
+use crate::{Error, Local, Result, attributes, directories, keys, settings, table, templates, volumes};
 use cairn_client::LocalClient;
+use cairn_export::Cluster;
 use cairn_macros::boxed;
-use cairn_types::InodeId;
+use cairn_service::Batch;
+use cairn_types::{InodeId, Level, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::encryption::KEY_TAG;
@@ -13,10 +15,13 @@ pub use cairn_wire::mds::projects::Right;
 use cairn_wire::mds::projects::{self as wire, KeyState, LimitedHost, PROJECT_TAG, ProjectRequest, ProjectUsage};
 use cairn_wire::mds::{Attr, MdsError, MdsReply, MdsRequest, VolumeInfo};
 use cairn_wire::pass::{HostKey, PassKey};
+use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
+const DESCRIBING_LEVEL: Level = Level(7);
+const READS_IN_FLIGHT_MAX: usize = 32;
 const ENFORCEMENT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 const ENFORCEMENT_POLLS_MAX: usize = 100;
 /// The passes of all hosts end when a volume leaves its project, so any key has that floor.
@@ -29,7 +34,7 @@ pub const LIMITED_PURPOSE: &str = "limited ";
 pub type Grants = BTreeMap<String, Right>;
 
 /// A set of volumes and files to which hosts and tokens can be limited. Its volumes have the tag `cairn.project`.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct Project {
     pub name: String,
     /// The limit of `size` and `files_size` together, in bytes.
@@ -44,24 +49,38 @@ pub struct Project {
     pub files: u64,
     /// Their allocated bytes, before redundancy.
     pub files_size: u64,
-    /// The names of the encryption keys that its hosts may use. A deleted key is shown by its id.
+    /// The names of the encryption keys that it may use, the default first. A deleted key is shown by its id.
     pub keys: Vec<String>,
-    /// The templates that its hosts may use.
+    /// The templates that its hosts and tokens may use. The first is the default.
     pub templates: Vec<String>,
+    /// Its hosts and tokens choose placement, limits and tags freely, and get no default template or key.
+    #[schema(required = false)]
+    pub own_settings: bool,
+    /// The bytes of its volumes with their snapshots, files, objects and backups, at the last sample for billing.
+    pub stored: Option<u64>,
+}
+
+impl Project {
+    /// The bytes that count against its quota: what it has reserved or what it stores, whichever is more.
+    pub fn used(&self) -> u64 {
+        self.size.saturating_add(self.files_size).max(self.stored.unwrap_or(0))
+    }
 }
 
 /// A change to a project. Absent fields stay as they are.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProjectUpdate {
     /// The limit of its volumes' sizes and its files' data in bytes, or 0 for none.
     pub quota: Option<u64>,
     /// An empty directory for its files, which is created if it is missing. An empty text stands for none.
     pub directory: Option<String>,
-    /// The encryption keys that its hosts may use.
+    /// The encryption keys that its hosts and tokens may use. The first is the default.
     pub keys: Option<Vec<String>>,
-    /// The templates that its hosts may use.
+    /// The templates that its hosts and tokens may use. The first is the default.
     pub templates: Option<Vec<String>>,
+    /// Lets its hosts and tokens choose placement, limits and tags freely.
+    pub own_settings: Option<bool>,
 }
 
 #[boxed]
@@ -93,43 +112,102 @@ fn missing(name: &str) -> Error {
     MdsError::NotFound(format!("project `{name}`")).into()
 }
 
+/// One project, with its volumes' ids.
+#[boxed]
+pub async fn find(cluster: &Cluster, name: &str) -> Result<(wire::Project, ProjectUsage, Vec<VolumeId>)> {
+    if cluster.ask(ask::Levels).await?.cluster >= DESCRIBING_LEVEL {
+        return Ok(cluster.ask(ask::projects::Describe { name: name.to_owned() }).await?);
+    }
+    let found = cluster.ask(ask::projects::List).await?.into_iter().find(|(project, _)| project.name == name);
+    let (project, usage) = found.ok_or_else(|| missing(name))?;
+    let (infos, details) = volumes::list_with_trash(cluster).await?;
+    let is_member = |tags: &BTreeMap<String, String>| tags.get(PROJECT_TAG).is_some_and(|it| it == name);
+    let members = infos.iter().zip(details).filter(|(_, details)| is_member(&details.tags));
+    Ok((project, usage, members.map(|(info, _)| info.volume).collect()))
+}
+
+/// The volumes of a project, with those in the trash.
+#[boxed]
+pub async fn members(cluster: &Cluster, name: &str) -> Result<Vec<VolumeInfo>> {
+    let read = async |id: VolumeId| match cluster.volume(&id.0.to_string()).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => found.map(Some),
+    };
+    let ids = futures::stream::iter(find(cluster, name).await?.2);
+    let found: Vec<_> = ids.map(read).buffered(READS_IN_FLIGHT_MAX).try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+async fn describe(local: &Local, project: wire::Project, usage: ProjectUsage) -> Result<Project> {
+    let wire::Project { name, quota, keys: ids, templates, directory } = project;
+    let ProjectUsage { volumes, size, files, files_size } = usage;
+    let mut keys = Vec::new();
+    for id in ids.iter().map(ToString::to_string) {
+        keys.push(match keys::find(local, &id).await {
+            Err(error) if error.is_not_found() => id,
+            found => found?.name,
+        });
+    }
+    let own_settings = plans::terms(&local.cluster, &name).await?.own_settings;
+    let mut stored = None;
+    if !local.client.trust().is_limited() {
+        stored = table::get::<Stored>(&local.cluster, plans::stored_key(&name)).await?.map(|it| it.total());
+    }
+    Ok(Project { name, quota, volumes, size, directory, files, files_size, keys, templates, own_settings, stored })
+}
+
 /// All projects by name. A client host gets those in which it has a right.
 #[boxed]
 pub async fn list(local: &Local) -> Result<Vec<Project>> {
-    let mut all = Vec::new();
-    for (wire::Project { name, quota, keys: ids, templates, directory }, usage) in stored(local).await? {
-        let ProjectUsage { volumes, size, files, files_size } = usage;
-        let mut keys = Vec::new();
-        for id in ids.iter().map(ToString::to_string) {
-            keys.push(match keys::find(local, &id).await {
-                Err(error) if error.is_not_found() => id,
-                found => found?.name,
-            });
-        }
-        all.push(Project { name, quota, volumes, size, directory, files, files_size, keys, templates });
-    }
-    Ok(all)
+    let all = futures::stream::iter(stored(local).await?);
+    all.map(|(project, usage)| describe(local, project, usage)).buffered(READS_IN_FLIGHT_MAX).try_collect().await
 }
 
 #[boxed]
 pub async fn get(local: &Local, name: &str) -> Result<Project> {
-    list(local).await?.into_iter().find(|project| project.name == name).ok_or_else(|| missing(name))
+    let (project, usage, _) = find(&local.cluster, name).await?;
+    describe(local, project, usage).await
+}
+
+/// The start of the keys of all records that end with a project, apart from its terms and its usage.
+pub fn owned_prefix(name: &str) -> String {
+    format!("projects/owned/{name}/")
 }
 
 #[boxed]
 pub async fn create(local: &Local, name: &str, settings: ProjectUpdate) -> Result<Project> {
-    set_pass_key(local, stored(local).await?.is_empty()).await?;
+    wire::check_name(name)?;
+    let all = stored(local).await?;
+    if all.iter().any(|(project, _)| project.name == name) {
+        return Err(MdsError::Exists(format!("project `{name}`")).into());
+    }
+    set_pass_key(local, all.is_empty()).await?;
+    // These come first, because a project without terms has no plan, and a deletion may have been interrupted.
+    forget(local, name).await?;
+    let terms = Terms { id: crate::access::new_id(), own_settings: settings.own_settings == Some(true) };
+    keys::store(local)
+        .commit(Batch::new().expect(plans::terms_key(name), 0).put(plans::terms_key(name), &terms))
+        .await?;
     save(local, wire::Project { name: name.to_owned(), ..Default::default() }, settings, true).await
 }
 
 #[boxed]
 pub async fn update(local: &Local, name: &str, update: ProjectUpdate) -> Result<Project> {
-    let found = stored(local).await?.into_iter().find(|(project, _)| project.name == name);
-    save(local, found.ok_or_else(|| missing(name))?.0, update, false).await
+    save(local, find(&local.cluster, name).await?.0, update, false).await
+}
+
+async fn forget(local: &Local, name: &str) -> Result<()> {
+    let owned = table::all(&local.cluster, &owned_prefix(name)).await?.into_iter().map(|entry| entry.key);
+    let all = Vec::from_iter(owned.chain([plans::stored_key(name), plans::terms_key(name)]));
+    for some in all.chunks(cairn_wire::mds::services::TRANSACTION_ITEMS_MAX) {
+        keys::store(local).commit(some.iter().fold(Batch::new(), Batch::delete)).await?;
+    }
+    Ok(())
 }
 
 #[boxed]
 async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, create: bool) -> Result<Project> {
+    let old_default = project.directory.clone().zip(project.keys.first().copied());
     project.quota = update.quota.or(project.quota).filter(|quota| *quota > 0);
     if let Some(names) = update.keys {
         project.keys.clear();
@@ -148,6 +226,8 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
         project.directory = if path.is_empty() { None } else { Some(directories::normalized(path)?) };
     }
     let directory = project.directory.clone();
+    let quota = project.quota;
+    let default = directory.clone().zip(project.keys.first().copied());
     let request = ProjectRequest::Set { project, create };
     match (call(&local.client, request.clone()).await, directory) {
         // The directory is checked last, so a request that is refused for another reason creates none.
@@ -157,23 +237,31 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
         }
         (outcome, _) => outcome?,
     };
+    let mut terms = plans::terms(&local.cluster, &name).await?;
+    let was_free = terms.own_settings;
+    terms.own_settings = update.own_settings.unwrap_or(was_free);
+    let store = keys::store(local);
+    if terms.own_settings != was_free {
+        store.commit(Batch::new().put(plans::terms_key(&name), &terms)).await?;
+    }
+    if let Some(stored) = store.get::<Stored>(&plans::stored_key(&name)).await?.filter(|it| it.value.quota != quota) {
+        store.commit(Batch::new().put(stored.key, &Stored { quota, ..stored.value })).await?;
+    }
+    let is_new = default != old_default || was_free;
+    if let Some((path, key)) = default.filter(|_| is_new && !terms.own_settings) {
+        let inode = directories::walk(local, &directories::names_of(&path)?, false).await?.inode;
+        let pairs = vec![("encryption".to_owned(), key.to_string())];
+        attributes::set(local, inode, &path, pairs, false, &mut Default::default()).await?;
+    }
     get(local, &name).await
 }
 
-/// Deletes a project that has no volumes or files, and the rights in it.
+/// Deletes a project that has no volumes or files, and the rights in it. The caller has made sure that no token or
+/// user names it, since those would reach a later project of that name.
 #[boxed]
-pub async fn delete(local: &Local, name: &str) -> Result<()> {
-    get(local, name).await?;
-    // A token names its project, and would reach a later one of that name.
-    let tag = format!("{PROJECT_TAG}={name}");
-    let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
-    if let Some(token) = tokens::list(&store).await?.iter().find(|token| token.tag.as_ref() == Some(&tag)) {
-        return Err(Error::Refused(format!(
-            "the API token {} is limited to project `{name}`; run `cairn token delete {}` first",
-            token.name, token.id
-        )));
-    }
-    call(&local.client, ProjectRequest::Delete { name: name.to_owned() }).await.map(drop)
+pub async fn remove(local: &Local, name: &str) -> Result<()> {
+    call(&local.client, ProjectRequest::Delete { name: name.to_owned() }).await?;
+    forget(local, name).await
 }
 
 /// Moves the named volumes, and those that have all `tags`, into a project or out of theirs. Returns their names.

@@ -37,6 +37,14 @@ impl Protection {
         Ok(Self { redundancy, encoding: value(&pairs, "encoding").ok(), domain })
     }
 
+    /// These bytes with their replicas or parity.
+    pub fn raw(self, bytes: u64) -> u64 {
+        match self.encoding {
+            Some(encoding) => bytes.saturating_mul(encoding.shards() as u64) / u64::from(encoding.data),
+            None => bytes.saturating_mul(self.redundancy.replicas().into()),
+        }
+    }
+
     /// The protection after `settings` are applied.
     #[must_use]
     pub fn with(self, settings: &Settings) -> Self {

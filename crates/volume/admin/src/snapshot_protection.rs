@@ -1,21 +1,30 @@
 //! Protects snapshots from deletion. The metadata servers enforce it. Format: `docs/formats/trash.md`.
 
 use crate::access::Scope;
-use crate::locks::Mark;
 use crate::snapshots::Snapshot;
 use crate::{Error, Local, Result, table, volumes};
 use cairn_export::Cluster;
 use cairn_macros::boxed;
-use cairn_service::{Batch, Handle};
+use cairn_service::{Batch, Handle, Record};
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::safeguards::{PROTECTIONS, protected_text, protection_key, purge_key};
 use cairn_wire::mds::{MdsError, Severity, VolumeInfo};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Name prefixes of the snapshots that transfers, replication, moves, mirrors and the Kubernetes driver must be able to
 /// delete.
 const SERVICE_PREFIXES: [&str; 5] = [".receiving-", "rp-", "move-", "before-resync", "csi-clone-"];
+
+#[derive(Serialize, Deserialize)]
+struct Protection {
+    /// A limited token has set it, and so may lift it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    by_customer: bool,
+}
+
+impl Record for Protection {}
 
 /// The snapshots that were protected when this set was read.
 #[derive(Clone, Debug, Default)]
@@ -87,14 +96,18 @@ pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) ->
     found.ok_or_else(|| MdsError::NotFound(format!("snapshot `{}@{name}`", info.name)).into())
 }
 
-/// Protects a snapshot, unless it is protected already.
+/// Protects a snapshot, unless it is protected already. An administrator takes over the protection of a token.
 #[boxed]
-pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
+pub async fn protect(local: &Local, scope: &Scope, snapshot: &SnapshotInfo) -> Result<()> {
     check_name(&snapshot.label.name)?;
     let store = Handle::attach(&local.client, &local.cluster).store();
     let key = protection_key(snapshot.volume, snapshot.layer);
     let name = full_name(snapshot);
-    let batch = Batch::new().expect(purge_key(snapshot.volume), 0).expect(&key, 0).put(&key, &Mark {});
+    let protection = Protection { by_customer: scope.is_limited() };
+    let is_administrator = !scope.is_limited() && !local.client.trust().is_limited();
+    let replaced = store.get::<Protection>(&key).await?.filter(|old| old.value.by_customer && is_administrator);
+    let batch = Batch::new().expect(purge_key(snapshot.volume), 0).expect(&key, replaced.map_or(0, |old| old.revision));
+    let batch = batch.put(&key, &protection);
     match store.commit(batch.event(Severity::Info, "VOL-2001", format!("snapshot {name} was protected"))).await {
         Err(cairn_service::Error::Conflict { key: other, .. }) if other != key => {
             return Err(Error::Refused(format!("the volume of snapshot {name} is being purged")));
@@ -114,12 +127,19 @@ pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
 
 /// Lifts the protection of a snapshot, if it has one.
 #[boxed]
-pub async fn unprotect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
-    if Protected::read(&local.cluster, Some(snapshot.volume)).await?.contains(snapshot) {
-        let text = format!("the protection of snapshot {} was lifted", full_name(snapshot));
-        let batch = Batch::new().delete(protection_key(snapshot.volume, snapshot.layer));
-        let store = Handle::attach(&local.client, &local.cluster).store();
-        store.commit(batch.event(Severity::Info, "VOL-2001", text)).await?;
+pub async fn unprotect(local: &Local, scope: &Scope, snapshot: &SnapshotInfo) -> Result<()> {
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    let key = protection_key(snapshot.volume, snapshot.layer);
+    let Some(stored) = store.get::<Protection>(&key).await? else { return Ok(()) };
+    let name = full_name(snapshot);
+    let mut batch = Batch::new().delete(&key);
+    if scope.is_limited() {
+        if !stored.value.by_customer {
+            return Err(Error::Forbidden(format!("only an administrator lifts this protection of snapshot {name}")));
+        }
+        batch = batch.expect(&key, stored.revision);
     }
+    let text = format!("the protection of snapshot {name} was lifted");
+    store.commit(batch.event(Severity::Info, "VOL-2001", text)).await?;
     Ok(())
 }

@@ -80,6 +80,7 @@ pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
 #[boxed]
 pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
     scope.check_snapshot_name(name)?;
+    crate::plans::check_room(cluster, scope).await?;
     let mut ids = Vec::new();
     let mut names = Vec::new();
     for volume in volumes {

@@ -146,11 +146,13 @@ fn sum_up(all: &[VolumeInfo], counted: BTreeMap<VolumeId, Held>, used: u64) -> S
     };
     let rest = used.saturating_sub(counted.values().map(|held| held.current + held.past).sum());
     let uncounted: u128 = all.iter().filter(|info| !counted.contains_key(&info.volume)).map(at_most).sum();
-    let estimate =
-        |info| Held { current: (at_most(info) * uncounted.min(rest.into()) / uncounted.max(1)) as u64, past: 0 };
+    let estimate = |info| Held {
+        current: (at_most(info) * uncounted.min(rest.into()) / uncounted.max(1)) as u64,
+        ..Held::default()
+    };
     let mut largest = Vec::new();
     for info in all {
-        let Held { current, past } = counted.get(&info.volume).copied().unwrap_or_else(|| estimate(info));
+        let Held { current, past, .. } = counted.get(&info.volume).copied().unwrap_or_else(|| estimate(info));
         let holder = |kind, raw_bytes| SpaceHolder { kind, volume: Some(info.name.clone()), raw_bytes };
         if volumes::is_of_s3(&info.name) {
             largest.push(holder(SpaceKind::Buckets, current + past));

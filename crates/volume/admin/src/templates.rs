@@ -3,14 +3,17 @@
 use crate::protection::Protection;
 use crate::qos::Qos;
 use crate::settings::with_settings;
-use crate::{Local, Result, volumes};
+use crate::{Error, Local, Result, volumes};
 use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_types::InodeId;
-use cairn_wire::mds::catalog::{CatalogRequest, Settings};
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange};
+use cairn_wire::mds::{MdsError, MdsRequest, VolumeInfo};
+use futures::StreamExt;
 use serde::Serialize;
 use utoipa::ToSchema;
+
+const CHANGES_IN_FLIGHT_MAX: usize = 32;
 
 /// A template. A setting that is null is left to the volume or to the cluster's default.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -108,26 +111,43 @@ pub async fn set(cluster: &Cluster, change: Definition, create: bool) -> Result<
     get(cluster, &name).await
 }
 
-/// Changes a template for a user. Also returns warnings: that the redundancy is lower now, and which volumes stay as
-/// they are.
+/// Changes a template for a user, and with `applies` its volumes too. Also returns warnings: that the redundancy is
+/// lower now, and which volumes stay as they are.
 #[boxed]
-pub async fn update(local: &Local, change: Definition) -> Result<(Definition, Vec<String>)> {
+pub async fn update(local: &Local, change: Definition, applies: bool) -> Result<(Definition, Vec<String>)> {
     let cluster = &local.cluster;
     let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
     let old = get(cluster, &change.name).await?;
     let name = old.name.as_str();
-    let (_, details) = volumes::list(cluster).await?;
     let new = set(cluster, change, false).await?;
-    let mut warnings =
-        root.with(&new.settings).warnings(root.with(&old.settings), &format!("new volumes of template {name}"));
-    let count = details.iter().filter(|volume| volume.template.as_deref() == Some(name)).count();
-    if count > 0 && new != old {
+    let (infos, details) = volumes::list(cluster).await?;
+    let subject = format!("{}volumes of template {name}", if applies { "" } else { "new " });
+    let mut warnings = root.with(&new.settings).warnings(root.with(&old.settings), &subject);
+    let members = infos.into_iter().zip(details).filter(|(_, details)| details.template.as_deref() == Some(name));
+    let members = Vec::from_iter(members.map(|(info, _)| info));
+    if applies {
+        apply(cluster, name, &members).await?;
+    } else if !members.is_empty() && new != old {
         warnings.push(format!(
-            "{count} existing volume(s) of this template keep their settings until `cairn volume set VOLUME \
-             template={name}`"
+            "{} existing volume(s) of this template keep their settings until `cairn template set {name} --apply`",
+            members.len()
         ));
     }
     Ok((new, warnings))
+}
+
+/// A volume that refuses does not keep the others from changing.
+async fn apply(cluster: &Cluster, name: &str, members: &[VolumeInfo]) -> Result<()> {
+    let change = VolumeChange { template: Some(name.to_owned()), ..VolumeChange::default() };
+    let set = async |info: &VolumeInfo| {
+        let refusal = volumes::set(cluster, info.volume, change.clone()).await.err();
+        refusal.filter(|error| !error.is_not_found()).map(|error| format!("{}: {error}", info.name))
+    };
+    let outcomes: Vec<_> = futures::stream::iter(members).map(set).buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
+    let refusals = Vec::from_iter(outcomes.into_iter().flatten());
+    let Some(first) = refusals.first() else { return Ok(()) };
+    let text = format!("{} of {} volumes keep their settings, such as {first}", refusals.len(), members.len());
+    Err(Error::Partial(Box::new(Error::Refused(text))))
 }
 
 /// Deletes a template. Volumes keep their settings.

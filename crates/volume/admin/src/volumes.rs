@@ -144,6 +144,9 @@ with_settings! {
         pub size: Option<u64>,
         /// The snapshot to clone, as `VOLUME@NAME`.
         pub snapshot: Option<String>,
+        /// The project that it joins, whose default template and key it gets.
+        #[schema(example = json!(null))]
+        pub project: Option<String>,
         /// Encrypts an empty volume with the key of this name or id, or with `none` does not. The default is the key of
         /// the root directory. A clone is encrypted as its snapshot is.
         #[schema(example = json!(null))]
@@ -336,6 +339,7 @@ pub async fn clone(
     sectors::check(&change)?;
     qos::check_change(&change)?;
     sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
+    crate::plans::apply_to_clone(cluster, snapshot.volume, &mut change).await?;
     snapshots::finish(cluster, snapshot).await?;
     let request = ask::catalog::Create { name, source: VolumeSource::Clone(snapshot.layer), change };
     let volume = add(cluster, request).await?;

@@ -24,6 +24,9 @@ pub trait Record: Serialize + DeserializeOwned {
     const VERSION: u32 = 1;
 }
 
+impl Record for cairn_wire::mds::plans::Terms {}
+impl Record for cairn_wire::mds::plans::Stored {}
+
 /// A record as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored<T> {

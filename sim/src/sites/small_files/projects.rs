@@ -83,7 +83,11 @@ pub(super) fn set_up(sites: &mut Sites) -> Verdict {
         projects::create(local, EMPTY_PROJECT, ProjectUpdate::default()).await?;
         let mut directories = [InodeId::ROOT; 3];
         for (inode, name) in directories.iter_mut().zip(PROJECTS) {
-            let settings = ProjectUpdate { directory: Some(name.to_owned()), ..ProjectUpdate::default() };
+            let settings = ProjectUpdate {
+                directory: Some(name.to_owned()),
+                own_settings: Some(true),
+                ..ProjectUpdate::default()
+            };
             projects::create(local, name, settings).await?;
             *inode = cairn_admin::directories::walk(local, &[name], false).await?.inode;
         }

@@ -103,6 +103,15 @@ fn cases() -> Vec<Case> {
             loss: "object",
             state: ("s3 bucket list", "/0/name"),
         },
+        Case {
+            route: "DELETE /projects/{name}",
+            set_up: "project create leaving; volume create theirs 1M --project leaving",
+            path: "/projects/leaving?purge=true",
+            body: Value::Null,
+            command: "project delete leaving --purge",
+            loss: "1 x volume",
+            state: ("project list", ""),
+        },
     ]
 }
 
@@ -161,6 +170,7 @@ fn whatever_destroys_more_than_it_names_lists_that_and_waits_for_a_confirmation(
     a_benchmark_writes_only_when_confirmed(&scene);
     object_lock_holds_against_an_administrator(&scene);
     the_directory_of_a_project_keeps_its_files(&scene);
+    super::customers::a_purge_ends_one_customer_and_nothing_of_another(&scene);
 }
 
 fn a_benchmark_writes_only_when_confirmed(scene: &Scene) {

@@ -6,7 +6,7 @@ use cairn_tests::cluster::{Cluster, client_config};
 
 /// Creates the project `k8s` and the two key files.
 pub(super) fn create(cluster: &Cluster) {
-    run(cluster, "project create k8s");
+    run(cluster, "project create k8s --own-settings");
     for (right, file) in [("manage", "controller.key"), ("use", "nodes.key")] {
         run(cluster, &format!("node invite --role client --{right} k8s --key-file {}", cluster.beside(file).display()));
     }

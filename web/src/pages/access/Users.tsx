@@ -95,20 +95,23 @@ export function useNewPassword(label: string) {
 function CreateUser() {
   const name = useField("");
   const role = useField<Role>("viewer");
+  const project = useField("");
   const password = useNewPassword("Password");
+  const body = { name: name.value, role: role.value, project: project.value || undefined, password: password.value };
   return (
     <ActionDialog
       title="Create a user"
       submit="Create"
       blocked={name.value === "" ? "Enter a name." : password.problem}
-      command={cairn("user create", [name.value || "NAME"], { role: role.value })}
+      command={cairn("user create", [name.value || "NAME"], { role: role.value, project: project.value })}
       run={async () => {
-        await call(api.POST("/users", { body: { name: name.value, role: role.value, password: password.value } }));
+        await call(api.POST("/users", { body }));
         return `Created user ${name.value}.`;
       }}
     >
       <TextField label="Name" {...name} />
       <RoleField {...role} />
+      <TextField label="Project" hint="Limits the user to that project. Empty for the whole cluster." {...project} />
       {password.fields}
     </ActionDialog>
   );

@@ -143,7 +143,7 @@ function UserActions({ user }: { user: User }) {
   );
 }
 
-function showCredentials(credentials: Schemas["S3Credentials"]): undefined {
+export function showCredentials(credentials: Schemas["S3Credentials"]): undefined {
   openDialog(
     <Dialog title={`Key pair of ${credentials.user}`}>
       <p>Copy the secret key now. It is not shown again.</p>
@@ -162,7 +162,9 @@ function showCredentials(credentials: Schemas["S3Credentials"]): undefined {
 
 function CreateUser() {
   const [name, email, quota, pair] = [useField(""), useField(""), useQuota(), useImportedPair()];
-  const body = { name: name.value, email: email.value || undefined, ...quota.body, ...pair.body };
+  const project = useField("");
+  const names = { name: name.value, email: email.value || undefined, project: project.value || undefined };
+  const body = { ...names, ...quota.body, ...pair.body };
   return (
     <ActionDialog
       title="Create an S3 user"
@@ -170,6 +172,7 @@ function CreateUser() {
       blocked={name.value === "" ? "Enter a name." : quota.problem || pair.problem}
       command={cairn("s3 user create", [name.value || "NAME"], {
         email: email.value,
+        project: project.value,
         ...quota.options,
         ...pair.options,
       })}
@@ -178,6 +181,7 @@ function CreateUser() {
       <Fields>
         <TextField label="Name" placeholder="backup" {...name} />
         <TextField label="Email address" placeholder="Optional" {...email} />
+        <TextField label="Project" placeholder="Optional" {...project} />
       </Fields>
       {quota.fields}
       {pair.fields}

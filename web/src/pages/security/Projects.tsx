@@ -1,19 +1,20 @@
 // Projects: the sets of volumes and files to which client hosts are limited.
 
+import { Link } from "wouter";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, count, exactSize, listText, parseList, parseQuota } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
-import { TextField, useField } from "../../ui/fields";
+import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 
 type Project = Schemas["Project"];
 
 const COLUMNS: Columns<Project> = [
-  { title: "Name", cell: ({ name }) => name },
+  { title: "Name", cell: ({ name }) => <Link href={`/projects/${name}`}>{name}</Link> },
   { title: "Directory", cell: ({ directory }) => directory ?? <None /> },
   { title: "Volumes", width: 100, cell: ({ volumes }) => count(volumes) },
   { title: "Size", width: 110, cell: ({ size, files_size }) => bytes(size + files_size) },
@@ -68,12 +69,14 @@ function EditProject({ project }: { project?: Project }) {
   const directory = useField(project?.directory ?? "");
   const keys = useField(listText(project?.keys));
   const templates = useField(listText(project?.templates));
+  const ownSettings = useField(project?.own_settings ?? false);
   const name = field.value;
   const body = {
     quota: parseQuota(quota.value || "0"),
     directory: directory.value === (project?.directory ?? "") ? undefined : directory.value,
     keys: parseList(keys.value),
     templates: parseList(templates.value),
+    own_settings: ownSettings.value,
   };
   return (
     <ActionDialog
@@ -85,6 +88,8 @@ function EditProject({ project }: { project?: Project }) {
         directory: body.directory === undefined ? [] : [body.directory],
         key: replacing(project?.keys, body.keys),
         template: replacing(project?.templates, body.templates),
+        "own-settings": body.own_settings && !project?.own_settings,
+        "no-own-settings": !body.own_settings && project?.own_settings,
       })}
       seen={project && seenProject(project)}
       edits={project && body}
@@ -97,8 +102,9 @@ function EditProject({ project }: { project?: Project }) {
       {!project && <TextField label="Name" {...field} />}
       <TextField label="Quota" hint="For its volumes and files together. Empty for no limit." {...quota} />
       <TextField label="Directory" hint="An empty or new directory for its files, such as /acme." {...directory} />
-      <TextField label="Encryption keys" hint="Those that its hosts may use, separated by commas." {...keys} />
-      <TextField label="Templates" hint="Those that its hosts may use, separated by commas." {...templates} />
+      <TextField label="Encryption keys" hint="Separated by commas, the default first." {...keys} />
+      <TextField label="Templates" hint="Separated by commas, the default first." {...templates} />
+      <Checkbox label="Its hosts and tokens choose placement, limits and tags freely" {...ownSettings} />
       <p>
         The tag <code>cairn.project={name || "NAME"}</code> puts a volume into this project.
       </p>
@@ -108,18 +114,25 @@ function EditProject({ project }: { project?: Project }) {
 
 function Delete({ project }: { project: Project }) {
   const { name } = project;
+  const purges = useField(false);
+  const purge = purges.value || undefined;
   return (
     <ActionDialog
       title={`Delete project ${name}`}
       submit="Delete"
-      loses="Client hosts lose their rights in this project."
-      blocked={project.volumes + project.files > 0 && "It still has volumes or files."}
-      command={cairn("project delete", [name])}
+      loses={purge ? "All that the project owns is destroyed." : "Client hosts lose their rights in this project."}
+      confirmWord={purge && name}
+      blocked={!purge && project.volumes + project.files > 0 && "It still has volumes or files."}
+      command={cairn("project delete", [name], { purge })}
       seen={seenProject(project)}
-      run={async (headers) => {
-        await call(api.DELETE("/projects/{name}", { params: { path: { name } }, headers }));
-        return `Deleted project ${name}.`;
+      run={async (headers, confirmed) => {
+        const params = { path: { name }, query: { purge, ...confirmed } };
+        const outcome = await call(api.DELETE("/projects/{name}", { params, headers }));
+        const left = outcome?.beyond_reach ?? [];
+        return `Deleted project ${name}.${left.length > 0 ? ` Not reached: ${left.join("; ")}.` : ""}`;
       }}
-    />
+    >
+      <Checkbox label="Purge its volumes, files, buckets, backups, users and keys" {...purges} />
+    </ActionDialog>
   );
 }

@@ -7,7 +7,7 @@ import { cairn } from "../../lib/command";
 import { withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
-import { TextField, useField } from "../../ui/fields";
+import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { describeFastReplicas } from "./qos";
@@ -74,20 +74,22 @@ function EditTemplate({ template }: { template?: Template }) {
   const field = useField(template?.name ?? "");
   const name = field.value;
   const { placementFields, limitFields, changes, pairs, problem } = useSettings(template);
+  const applies = useField(false);
+  const apply = applies.value || undefined;
   return (
     <ActionDialog
       title={template ? `Edit template ${name}` : "Create a template"}
       submit={template ? "Save" : "Create"}
-      blocked={name === "" ? "Enter a name." : problem || (template && pairs.length === 0 && "Nothing is changed yet.")}
-      command={cairn(template ? "template set" : "template create", [name || "NAME", ...pairs])}
+      blocked={name === "" ? "Enter a name." : problem || (template && pairs.length === 0 && !apply && "Nothing is changed yet.")}
+      command={cairn(template ? "template set" : "template create", [name || "NAME", ...pairs], { apply })}
       run={async () => {
         const saved = template
-          ? await call(api.PATCH("/templates/{name}", { params: { path: { name } }, body: changes }))
+          ? await call(api.PATCH("/templates/{name}", { params: { path: { name }, query: { apply } }, body: changes }))
           : await call(api.POST("/templates", { body: { name, ...changes } }));
         return withWarnings(`Saved template ${name}.`, saved);
       }}
     >
-      {template ? <p>Existing volumes keep their settings.</p> : <TextField label="Name" {...field} />}
+      {template ? <Checkbox label="Also change the volumes that have it" {...applies} /> : <TextField label="Name" {...field} />}
       {placementFields}
       {limitFields}
     </ActionDialog>

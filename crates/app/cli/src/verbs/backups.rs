@@ -20,6 +20,7 @@ use crate::units::format_time;
 use anyhow::Result;
 use cairn_admin::Local;
 use cairn_backup::catalog::{self, Backup};
+use cairn_backup::owned::{Found, Owner};
 use cairn_backup::requests::{self, Deletion, NewBackup, NewVerification};
 use cairn_backup::{protection, targets};
 use cairn_command::facts::{Destroys, Facts, Life, Mark, Stdout, file_is_dash, file_is_stdout};
@@ -74,6 +75,9 @@ pub enum BackupCommand {
         #[arg(add = Mark::Volume)]
         #[arg(add = DirectoryArg::IfAbsolute)]
         volume: Option<String>,
+        /// Lists only the backups of this project.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
         /// The target.
         #[command(flatten)]
         target: TargetName,
@@ -212,8 +216,11 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
         BackupCommand::Browse(place) => Ok(Report::new(offline::browse(place)?, |all| print(&all, false))),
         BackupCommand::Extract(args) => offline::extract(context, args),
         BackupCommand::Serve(args) => offline::serve(context, args).map(Report::from),
-        BackupCommand::List { volume, target } => {
-            let mut all = list(context, target)?;
+        BackupCommand::List { volume, project, target } => {
+            let mut all = match project {
+                Some(name) => list_of_project(context, target, name)?,
+                None => list(context, target)?,
+            };
             all.retain(|backup| volume.as_ref().is_none_or(|name| backup.volume == *name || backup.error.is_some()));
             Ok(Report::new(all, |all| print(&all, true)))
         }
@@ -273,6 +280,14 @@ fn protect(context: &Context, target: &TargetName, backup: &str, is_protected: b
 
 fn list(context: &Context, target: &TargetName) -> Result<Vec<Backup>> {
     context.with_local(async |local| Ok(catalog::list(local, &target.resolve(local).await?, None).await?))
+}
+
+fn list_of_project(context: &Context, target: &TargetName, name: &str) -> Result<Vec<Backup>> {
+    context.with_local(async |local| {
+        let mut found = Found::default();
+        Owner::read(local, name).await?.search(local, &target.resolve(local).await?, false, &mut found).await?;
+        Ok(found.backups.into_iter().map(|owned| owned.backup).collect())
+    })
 }
 
 fn print(all: &[Backup], has_cluster: bool) {

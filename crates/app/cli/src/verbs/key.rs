@@ -175,6 +175,7 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
                 let key = keys::delete(local, name, async |key| catalog(local).key_user(key, objects).await).await?;
                 eprintln!("deleted key {}; `cairn key export {}` still prints it in wrapped form", key.name, key.id);
                 eprintln!("keep its secret for as long as a backup or a stream is encrypted with it");
+                super::volume::warn(cairn_backup::owned::readable_without(local, &key.id).await?);
                 Report::json(json!({"id": key.id, "name": key.name}))
             }
             KeyCommand::List { all_files } => {

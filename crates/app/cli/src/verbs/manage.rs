@@ -9,7 +9,7 @@ use crate::report::Report;
 use crate::table::{print_rows, print_table};
 use anyhow::{Context as _, Result};
 use cairn_admin::access::Scope;
-use cairn_admin::billing::{self, MonthlyUsage, Sheet, UsageRequest};
+use cairn_admin::billing::{MonthlyUsage, Sheet, UsageRequest};
 use cairn_admin::usage::TagUsage;
 use cairn_client::PATIENCE_MAX;
 use cairn_listen::Tls;
@@ -28,13 +28,16 @@ const BACKLOG: u32 = 4096;
 #[derive(Args, Debug)]
 pub struct UsageArgs {
     /// The key of the tag, such as `customer`. Without --month, sums the present volumes by its value.
-    #[arg(long, value_name = "KEY", required_unless_present = "month")]
+    #[arg(long, value_name = "KEY", required_unless_present_any = ["month", "project"])]
     tag: Option<String>,
+    /// Only the usage of this project.
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
     /// Shows the usage of a calendar month in UTC: `YYYY-MM`, `last`, or without a value `current`.
     #[arg(long, num_args = 0..=1, default_missing_value = "current")]
     month: Option<String>,
     /// What the rows stand for; `user` and `bucket` are of S3. Default: `tag` with --tag, and otherwise `volume`.
-    #[arg(long, requires = "month", value_parser = ["volume", "tag", "tier", "user", "bucket"])]
+    #[arg(long, requires = "month", value_parser = ["volume", "tag", "tier", "project", "template", "user", "bucket"])]
     by: Option<String>,
     /// Prints CSV, in bytes and byte-hours.
     #[arg(long, requires = "month")]
@@ -116,9 +119,10 @@ fn monthly_usage(context: &Context, args: &UsageArgs, month: &str) -> Result<Rep
     if args.csv && context.json() {
         return Err(usage("give either --csv or --output json"));
     }
-    let request = UsageRequest { month, by: args.by.as_deref(), tag: args.tag.as_deref() };
+    let request = UsageRequest { month, by: args.by.as_deref(), tag: args.tag.as_deref(), s3_users: None };
+    let scope = args.project.as_deref().map_or(Scope::ALL, Scope::of_project);
     let monthly = context.with_cluster(async |client, cluster| {
-        Ok(billing::report(&Handle::attach(client, cluster), &Scope::ALL, request).await?)
+        Ok(cairn_customers::usage::monthly(&Handle::attach(client, cluster), &scope, request).await?)
     })?;
     let warning = monthly.warning();
     let note = (!monthly.is_final).then(|| format!("the usage of {} is not final", monthly.month));
@@ -138,19 +142,25 @@ pub fn sum_usage(context: &Context, args: &UsageArgs) -> Result<Report> {
     if let Some(month) = &args.month {
         return monthly_usage(context, args, month);
     }
-    let tag = args.tag.as_ref().expect("clap requires a tag or a month");
+    let tag = args.tag.as_deref().unwrap_or(cairn_wire::mds::projects::PROJECT_TAG);
     let sums = context.with_cluster(async |_, cluster| {
-        let (volumes, details) = cairn_admin::volumes::list_with_trash(cluster).await?;
-        let values = details.iter().map(|details| details.tags.get(tag).map(String::as_str));
-        Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))
+        let mut volumes = match &args.project {
+            Some(name) => cairn_admin::projects::members(cluster, name).await?,
+            None => cluster.volumes().await?,
+        };
+        volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
+        Ok(cairn_admin::usage::sum(cluster, volumes, tag).await?)
     })?;
-
-    let row = |TagUsage { value, volumes, provisioned, allocated, allocated_raw }| {
+    let is_estimate = sums.iter().any(|sum| sum.is_estimate);
+    let warning =
+        is_estimate.then(|| "some volumes could not be counted in time, so their chunks count in full".into());
+    let row = |TagUsage { value, volumes, provisioned, allocated, allocated_raw, .. }| {
         let [provisioned, allocated, raw] =
             [provisioned, allocated, allocated_raw].map(|it| format_size(it).to_string());
         [value.unwrap_or_else(|| "(no tag)".to_owned()), volumes.to_string(), provisioned, allocated, raw]
     };
     Ok(Report::new(sums, move |sums| {
         print_table(["VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW"], sums.into_iter().map(row))
-    }))
+    })
+    .remarks("warning", warning))
 }

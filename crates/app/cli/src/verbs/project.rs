@@ -8,8 +8,13 @@ use crate::units;
 use anyhow::Result;
 use cairn_admin::projects::{self, Grants, Project, ProjectUpdate, Right};
 use cairn_command::facts::{Destroys, Facts, Mark};
+use cairn_customers::holdings::{self, Holdings, Item};
+use cairn_customers::purge::{Outcome, Plan};
+use cairn_objects::Node;
 use cairn_types::format_size;
+use cairn_wire::mds::SessionKind;
 use clap::{Args, Subcommand};
+use serde::Serialize;
 
 /// Commands for projects. A client host reaches only the volumes and files of its projects.
 #[derive(Subcommand, Debug)]
@@ -23,7 +28,7 @@ pub enum ProjectVerb {
     /// Lists the projects.
     #[command(add = Facts::READS)]
     List,
-    /// Shows one project.
+    /// Shows one project, with all that it owns and stores.
     #[command(add = Facts::READS)]
     Show {
         /// Name of the project.
@@ -40,11 +45,20 @@ pub enum ProjectVerb {
     /// Takes volumes out of their project. Only administrators reach them then.
     #[command(add = Facts::changes("PATCH /volumes/{volume}", Destroys::Nothing))]
     Unassign(Selection),
-    /// Deletes a project that has no volumes, files or API tokens, and the rights in it.
-    #[command(add = Facts::changes("DELETE /projects/{name}", Destroys::Nothing))]
+    /// Deletes a project that owns nothing, and the rights in it. With --purge, it ends a customer.
+    #[command(add = Facts::changes("DELETE /projects/{name}", Destroys::More))]
     Delete {
         /// Name of the project.
         name: String,
+        /// First destroys its volumes, files, buckets, backups, users, tokens, targets and keys. It can be repeated.
+        #[arg(long)]
+        purge: bool,
+        /// Changes nothing, and lists what the purge would destroy.
+        #[arg(long, requires = "purge")]
+        dry_run: bool,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
     },
 }
 
@@ -52,18 +66,24 @@ pub enum ProjectVerb {
 pub struct ProjectArgs {
     /// Name of the project.
     name: String,
-    /// Limits the sizes of its volumes and the data of its files together. 0 removes the limit.
+    /// Limits the sizes of its volumes plus its files, and also all that it stores. 0 removes the limit.
     #[arg(long, value_name = "SIZE", value_parser = units::quota)]
     quota: Option<u64>,
     /// An empty directory for its files, by its path in the cluster. It is created if it is missing; '' gives it up.
     #[arg(long, value_name = "PATH")]
     directory: Option<String>,
-    /// An encryption key that its hosts may use. May be repeated, and replaces the list; '' empties it.
+    /// An encryption key that it may use, the default first. May be repeated, and replaces the list; '' empties it.
     #[arg(long, value_name = "NAME")]
     key: Option<Vec<String>>,
-    /// A template that its hosts may use. May be repeated, and replaces the list; '' empties it.
+    /// A template that it may use, the default first. May be repeated, and replaces the list; '' empties it.
     #[arg(long, value_name = "NAME")]
     template: Option<Vec<String>>,
+    /// Lets its hosts and tokens choose placement, limits and tags freely, as your own Kubernetes or OpenStack needs.
+    #[arg(long)]
+    own_settings: bool,
+    /// Holds them to its templates and keys again, as in a new project.
+    #[arg(long, conflicts_with = "own_settings")]
+    no_own_settings: bool,
 }
 
 #[derive(Args, Debug)]
@@ -112,13 +132,18 @@ impl ProjectArgs {
             directory: self.directory.clone(),
             keys: self.key.as_ref().map(listed),
             templates: self.template.as_ref().map(listed),
+            own_settings: (self.own_settings || self.no_own_settings).then_some(self.own_settings),
         }
     }
 }
 
 pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
-    if let ProjectVerb::Set(ProjectArgs { quota: None, directory: None, key: None, template: None, .. }) = verb {
-        return Err(usage("give --quota, --directory, --key or --template"));
+    match verb {
+        ProjectVerb::Set(args) if args.update() == ProjectUpdate::default() => {
+            return Err(usage("give --quota, --directory, --key, --template, --own-settings or --no-own-settings"));
+        }
+        ProjectVerb::Delete { name, purge: true, dry_run, yes } => return purge(context, name, *dry_run, *yes),
+        _ => {}
     }
     context.with_local(async |local| {
         let project = match verb {
@@ -133,9 +158,15 @@ pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
                 }
                 project
             }
-            ProjectVerb::Show { name } => projects::get(local, name).await?,
+            ProjectVerb::Show { name } if local.client.trust().is_limited() => projects::get(local, name).await?,
+            ProjectVerb::Show { name } => {
+                let project = projects::get(local, name).await?;
+                let holdings = holdings::of(local, &project).await?;
+                let warnings = holdings.warnings.clone();
+                return Ok(Report::new(Shown { project, holdings }, print_shown).remarks("warning", warnings));
+            }
             ProjectVerb::List => return Ok(Report::new(projects::list(local).await?, print)),
-            ProjectVerb::Delete { name } => return Ok(projects::delete(local, name).await?.into()),
+            ProjectVerb::Delete { name, .. } => return Ok(holdings::delete_empty(local, name).await?.into()),
             ProjectVerb::Assign { name, selection: Selection { volumes, tag, force } } => {
                 let assigned = projects::assign(local, Some(name), volumes, tag, *force).await?;
                 for key in projects::missing_keys(local, name).await? {
@@ -152,6 +183,44 @@ pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
         };
         Ok(Report::new(project, |project| print(vec![project])))
     })
+}
+
+fn purge(context: &Context, name: &str, is_dry_run: bool, yes: bool) -> Result<Report> {
+    let outcome = if is_dry_run {
+        context.with_local(async |local| Ok(Plan::new(local, name).await?.dry_run()))?
+    } else {
+        let config = context.client_config(SessionKind::Client, "command line")?;
+        crate::confirm::with_consent(yes, |consent| {
+            context.with_local(async |local| {
+                let plan = Plan::new(local, name).await?;
+                Ok(plan.run(local, &Node::guest(local, &config).await?, consent).await?)
+            })
+        })?
+    };
+    let check = outcome.check(name).map_err(anyhow::Error::from);
+    let Outcome { failed, beyond_reach, .. } = outcome.clone();
+    let title = if is_dry_run { "WOULD DESTROY" } else { "DESTROYED" };
+    let report = Report::new(outcome, move |outcome| print_items(title, outcome.destroyed));
+    Ok(report.remarks("not reached", beyond_reach).remarks("not destroyed", failed).checked(check))
+}
+
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    project: Project,
+    holdings: Holdings,
+}
+
+fn print_shown(Shown { project, holdings }: Shown) {
+    print(vec![project]);
+    let Holdings { items, volume_bytes, file_bytes, object_bytes, backup_bytes, .. } = holdings;
+    let [volumes, files, objects, backups] = [volume_bytes, file_bytes, object_bytes, backup_bytes].map(format_size);
+    println!("\nIt stores {volumes} in volumes, {files} in files, {objects} in objects and {backups} in backups.\n");
+    print_items("KIND", items);
+}
+
+fn print_items(title: &'static str, items: Vec<Item>) {
+    print_table([title, "NAME"], items.into_iter().map(|item| [item.kind.to_owned(), item.name]));
 }
 
 fn moved(names: Vec<String>) -> Report {

@@ -119,6 +119,9 @@ pub enum UserCommand {
         /// The id that the user had in a lost cluster, by which restored grants and bucket policies name the user.
         #[arg(long)]
         id: Option<String>,
+        /// The project whose quota and bill include the user's buckets.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
         /// A key pair to import.
         #[command(flatten)]
         pair: keys::PairArgs,
@@ -146,6 +149,9 @@ pub enum UserCommand {
         /// Most bytes per second for uploads and downloads together, at least 1M; 0 removes the limit.
         #[arg(long, value_name = "RATE", value_parser = crate::units::rate)]
         bandwidth_limit: Option<u64>,
+        /// Moves the user, with the buckets, into this project; '' takes the user out.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
     },
     /// Refuses the user's keys from now on. The buckets stay.
     #[command(add = Facts::changes("PATCH /s3/users/{name}", Destroys::Nothing))]
@@ -313,10 +319,16 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         with_catalog(context, async |it| it.update_user(user, change).await).map(Report::from)
     };
     match command {
-        UserCommand::Create { user, email, id, pair, quota } => {
+        UserCommand::Create { user, email, id, project, pair, quota } => {
             let key = pair.request()?.build()?;
             let create = async |it: &Catalog| {
-                it.create_user_with_id(user, id.as_deref(), email.as_deref(), (*quota).into(), key).await
+                it.check_project(project.as_deref()).await?;
+                let created =
+                    it.create_user_with_id(user, id.as_deref(), email.as_deref(), (*quota).into(), key).await?;
+                if let Some(project) = project {
+                    it.set_project(user, project).await?;
+                }
+                Ok(created)
             };
             Ok(Report::new(with_catalog(context, create)?, print_credentials))
         }
@@ -324,9 +336,13 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         UserCommand::Show(UserName { user }) => {
             Ok(Report::new(with_catalog(context, async |it| it.user_info(user).await)?, print_user))
         }
-        UserCommand::Set { user, quota, request_limit, bandwidth_limit } => {
-            if quota.max_size.or(quota.max_objects).or(*request_limit).or(*bandwidth_limit).is_none() {
-                return Err(usage("give --max-size or --max-objects, or --request-limit or --bandwidth-limit"));
+        UserCommand::Set { user, quota, request_limit, bandwidth_limit, project } => {
+            if let Some(project) = project {
+                with_catalog(context, async |it| it.set_project(user, project).await)?;
+            } else if quota.max_size.or(quota.max_objects).or(*request_limit).or(*bandwidth_limit).is_none() {
+                return Err(usage(
+                    "give --max-size or --max-objects, or --request-limit or --bandwidth-limit, or --project",
+                ));
             }
             let quota = (*quota).into();
             let change = UserChange { disabled: None, quota, requests: *request_limit, bandwidth: *bandwidth_limit };

@@ -254,9 +254,9 @@ fn set_protection(context: &Context, names: &[String], is_protected: bool) -> Re
             parts.iter().map(|(volume, name)| snapshot_protection::find(&local.cluster, &Scope::ALL, volume, name));
         for snapshot in futures::future::try_join_all(found).await? {
             if is_protected {
-                snapshot_protection::protect(local, &snapshot).await?
+                snapshot_protection::protect(local, &Scope::ALL, &snapshot).await?
             } else {
-                snapshot_protection::unprotect(local, &snapshot).await?
+                snapshot_protection::unprotect(local, &Scope::ALL, &snapshot).await?
             }
         }
         Ok(())

@@ -25,14 +25,17 @@ pub enum TemplateVerb {
         /// `iops-limit=N`, `bandwidth-limit=SIZE`, and the fast replicas and further limits of `volume set`.
         pairs: Vec<String>,
     },
-    /// Changes a template. Existing volumes keep their settings until `volume set VOLUME template=NAME`.
+    /// Changes a template. Existing volumes keep their settings, unless --apply is given.
     #[command(add = Facts::changes("PATCH /templates/{name}", Destroys::Nothing).for_operators())]
     Set {
         /// Name of the template.
         name: String,
         /// As for `create`.
-        #[arg(required = true)]
+        #[arg(required_unless_present = "apply")]
         pairs: Vec<String>,
+        /// Also changes the volumes that have this template. Their data moves in the background.
+        #[arg(long)]
+        apply: bool,
     },
     /// Lists the templates.
     #[command(add = Facts::READS.for_viewers())]
@@ -53,7 +56,7 @@ pub enum TemplateVerb {
 
 pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
     let templates = match verb {
-        TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs } => {
+        TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs, .. } => {
             let change = settings::parse(pairs)?;
             if change.template.is_some() || change.tags.iter().any(|(key, _)| !key.starts_with(TAG_PREFIX)) {
                 return Err(usage("a template holds neither tags nor another template"));
@@ -64,7 +67,8 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
                 if matches!(verb, TemplateVerb::Create { .. }) {
                     return Ok(vec![templates::set(&local.cluster, change, true).await?]);
                 }
-                let (template, warnings) = templates::update(local, change).await?;
+                let applies = matches!(verb, TemplateVerb::Set { apply: true, .. });
+                let (template, warnings) = templates::update(local, change, applies).await?;
                 super::volume::warn(warnings);
                 Ok(vec![template])
             })?

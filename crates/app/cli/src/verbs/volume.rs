@@ -55,6 +55,9 @@ pub enum VolumeVerb {
         /// Lists only the volumes with this tag; may be repeated.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
         tag: Vec<String>,
+        /// Lists only the volumes of this project.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
         /// Also lists the volumes of the S3 store, as JSON output always does.
         #[arg(long)]
         all: bool,
@@ -262,7 +265,9 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
         let Local { client, cluster } = local;
 
         let volume = match (verb, create) {
-            (VolumeVerb::List { tag, all, health }, _) => return show::list(context, local, tag, *all, *health).await,
+            (VolumeVerb::List { tag, project, all, health }, _) => {
+                return show::list(context, local, tag, project.as_deref(), *all, *health).await;
+            }
             (VolumeVerb::Show { name, wait, brief }, _) => {
                 let volume = cluster.volume(name).await?.volume;
                 let report = show::one(local, volume, (!brief).then_some(*wait)).await?;

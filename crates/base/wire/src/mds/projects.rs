@@ -1,9 +1,9 @@
 //! Projects, and the hosts whose keys are limited to them. Design: `docs/design/projects.md`.
 
-use super::HeardLog;
 use super::encryption::KeyId;
+use super::{HeardLog, MdsError};
 use crate::pass::{Claim, HostKey, Pass, PassKey, Signature};
-use cairn_types::{CsId, HostId, Timestamp, VolumeId};
+use cairn_types::{CsId, HostId, NameRule, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -17,6 +17,7 @@ pub const ROSTER_REVISION: &str = "security/revision";
 pub const LIMITED_KEYS: &str = "security/limited/";
 /// Most pairs in one [`ProjectRequest::Rights`].
 pub const RIGHTS_MAX: usize = 1024;
+const NAME_MAX: usize = 63;
 
 /// What a host may do in a project. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,6 +54,19 @@ pub struct Project {
     pub templates: Vec<String>,
     /// The absolute path of the directory that holds its files.
     pub directory: Option<String>,
+}
+
+/// Checks the form of a project's name.
+///
+/// # Errors
+/// [`MdsError::Invalid`] with the rule.
+pub fn check_name(name: &str) -> Result<(), MdsError> {
+    if NameRule::new(NAME_MAX, "-_.").allows(name) {
+        return Ok(());
+    }
+    Err(MdsError::Invalid(format!(
+        "the name of a project has 1 to {NAME_MAX} letters, digits and `-_.`, and starts with a letter or a digit"
+    )))
 }
 
 /// What a project holds.
@@ -143,13 +157,15 @@ pub enum ProjectRequest {
     Enforced { cs: CsId, generation: u64 },
     /// Asks the leader who may still honor ended passes of this host; answered by [`ProjectReply::Lagging`].
     Lagging { key: HostKey },
+    /// One project; answered by [`ProjectReply::Described`].
+    Describe { name: String },
 }
 
 impl ProjectRequest {
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
         matches!(self, Self::List | Self::Hosts | Self::Passes { .. } | Self::Rights { .. } | Self::Dependents { .. })
-            || matches!(self, Self::Enforced { .. } | Self::Lagging { .. })
+            || matches!(self, Self::Enforced { .. } | Self::Lagging { .. } | Self::Describe { .. })
     }
 }
 
@@ -168,6 +184,8 @@ pub enum ProjectReply {
     Dependents(Vec<HiddenDependent>),
     /// The chunk servers that have not confirmed the host's floor, without those that are offline.
     Lagging(Vec<CsId>),
+    /// A project with its volumes, also those in the trash.
+    Described(Box<(Project, ProjectUsage, Vec<VolumeId>)>),
 }
 
 /// The record of the roster as a limited host gets it: the public keys, and nothing that derives from the password.

@@ -55,6 +55,7 @@ impl MdsRequest {
             Self::CreateWith { .. } => Level(5),
             Self::Network(_) | Self::ChunkWrite { .. } => Level(6),
             Self::Clock(_) => Level(6),
+            Self::Project(super::projects::ProjectRequest::Describe { .. }) => Level(7),
             Self::Project(_) => Level(6),
             Self::Risk(_) => Level(6),
             Self::TopologySince { .. } => Level(5),

@@ -81,7 +81,7 @@ impl BucketAccess {
             call.headers.insert("content-type", HeaderValue::try_from(kind).map_err(invalid)?);
         }
         let bucket = call.writable(&self.bucket, &new.key, "PutObject").await?;
-        admit_to_quota(&call, &bucket, Usage { objects: 1, bytes: size }).await?;
+        admit_to_quota(&call, &bucket, "", Usage { objects: 1, bytes: size }).await?.cancel();
         if !new.overwrite {
             // This catches an object that is written meanwhile.
             set(&mut call.headers, "if-none-match", "*");

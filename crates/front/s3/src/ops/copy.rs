@@ -112,7 +112,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
         return conclude(call, &bucket, key, outcome).map(output);
     }
     let source = Source::of_object(call, &found, old_cipher, 0..old.size, algorithm)?;
-    admit(call, &bucket, Usage { objects: 1, bytes: old.size }).await?;
+    let _admission = admit(call, &bucket, "", Usage { objects: 1, bytes: old.size }).await?;
     let mut object = Object { attributes, is_null, size: old.size, modified_ms: now_ms(), ..Object::default() };
     let stored = {
         let writer = call.objects.write(&bucket, key, cipher).await?;

@@ -54,7 +54,7 @@ impl Upload {
         if !(1..=PARTS_MAX).contains(&number) {
             return Err(fail!(InvalidArgument, "a part number is between 1 and {PARTS_MAX}"));
         }
-        admit(call, &self.bucket, Usage { objects: 0, bytes: *source.sizes.start() }).await?;
+        let _admission = admit(call, &self.bucket, "", Usage { objects: 0, bytes: *source.sizes.start() }).await?;
         let cipher = encryption::open(call, &self.found.object).await?;
         let writer = call.objects.write_part(&self.found, cipher);
         let _ = call.early_headers.set(call.reply.clone());
@@ -97,7 +97,7 @@ pub async fn create_multipart_upload(
     };
     let checksum = algorithm.map(|algorithm| Checksum { algorithm, is_composite, digest: Vec::new() });
     let checksum_type = checksum.as_ref().map(|it| ChecksumType::from_static(digests::type_name(it)));
-    admit(call, &bucket, Usage { objects: 1, bytes: 0 }).await?;
+    let _admission = admit(call, &bucket, "", Usage { objects: 1, bytes: 0 }).await?;
     let id =
         call.objects.create_upload(&bucket, &input.key, Object { attributes, checksum, ..Object::default() }).await?;
     lifecycle::announce_abort(&mut call.reply, &bucket, &input.key, now_ms());

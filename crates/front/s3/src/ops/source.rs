@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::encryption::Cipher;
 use cairn_objects::model::{Algorithm, Checksum, Usage};
+use cairn_objects::quota::Admission;
 use cairn_objects::{Body, BodyWriter, Error, Found};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -64,6 +65,8 @@ impl Source {
     pub async fn store(mut self, call: &Call, bucket: &Bucket, writer: BodyWriter) -> Result<Stored> {
         let mut writer = writer.limited_to(*self.sizes.end());
         let mut size = 0;
+        let mut admitted = *self.sizes.start();
+        let mut admissions = Vec::new();
         loop {
             let next = match &mut self.origin {
                 Origin::Request(payload) => payload.next().await?,
@@ -74,8 +77,10 @@ impl Source {
             if size > *self.sizes.end() {
                 return Err(fail!(EntityTooLarge, "the upload is larger than allowed"));
             }
-            if size > *self.sizes.start() {
-                admit(call, bucket, Usage { objects: 0, bytes: size }).await?;
+            if size > admitted {
+                check_size(size)?;
+                admissions.push(admit_to_quota(call, bucket, "", Usage { objects: 0, bytes: size - admitted }).await?);
+                admitted = size;
             }
             self.digests.update(&bytes);
             writer.push(&bytes).await?;
@@ -91,17 +96,20 @@ impl Source {
 }
 
 /// Checks the size limit and the quotas.
-pub async fn admit(call: &Call, bucket: &Bucket, more: Usage) -> Result {
-    if more.bytes > SIZE_MAX {
-        return Err(fail!(EntityTooLarge, "one request stores at most 5 GiB; use a multipart upload"));
-    }
-    admit_to_quota(call, bucket, more).await
+pub async fn admit(call: &Call, bucket: &Bucket, key: &str, more: Usage) -> Result<Admission> {
+    check_size(more.bytes)?;
+    admit_to_quota(call, bucket, key, more).await
 }
 
-pub async fn admit_to_quota(call: &Call, bucket: &Bucket, more: Usage) -> Result {
-    if !call.objects.catalog().admits(bucket, more).await? {
-        let message = "the quota of the bucket or of its owner is used up";
-        return Err(Failure::custom(StatusCode::FORBIDDEN, "QuotaExceeded", message));
+fn check_size(bytes: u64) -> Result {
+    if bytes > SIZE_MAX {
+        return Err(fail!(EntityTooLarge, "one request stores at most 5 GiB; use a multipart upload"));
     }
     Ok(())
+}
+
+pub async fn admit_to_quota(call: &Call, bucket: &Bucket, key: &str, more: Usage) -> Result<Admission> {
+    let message = "the quota of the bucket, of its owner or of their project is used up";
+    let admission = call.objects.catalog().admit(bucket, key, more).await?;
+    admission.ok_or_else(|| Failure::custom(StatusCode::FORBIDDEN, "QuotaExceeded", message))
 }

@@ -73,7 +73,7 @@ async fn upload(call: &mut Call, bucket: &str, key: &str, sizes: Option<RangeInc
     let cipher = encryption::create(call, &bucket, &mut attributes).await?;
     let mut source = Source::of_request(call, None)?;
     source.sizes = sizes.unwrap_or(source.sizes);
-    admit(call, &bucket, Usage { objects: 1, bytes: *source.sizes.start() }).await?;
+    let _admission = admit(call, &bucket, key, Usage { objects: 1, bytes: *source.sizes.start() }).await?;
     let writer = call.objects.write(&bucket, key, cipher).await?;
     let stored = source.store(call, &bucket, writer).await?;
     let object = commit(call, &bucket, key, stored, Object { attributes, ..Object::default() }, None).await?;

@@ -4,6 +4,7 @@ mod csi;
 mod files;
 mod headers;
 mod hypervisor_tests;
+mod plans;
 mod variants;
 
 use super::leader_tests::{ADMIN, Lone, SERVER};

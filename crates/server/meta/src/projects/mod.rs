@@ -38,7 +38,7 @@ use crate::command::Answer;
 use crate::state::{Meta, truncated};
 use crate::tx::Tx;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, InodeId, NameRule, Timestamp, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::catalog::TAG_SIZE_MAX;
 use cairn_wire::mds::projects::{Project, ProjectReply, ProjectRequest, Right};
 use cairn_wire::mds::services::Change;
@@ -49,7 +49,6 @@ use caller::Caller;
 use leases::ReaderLease;
 
 const PROJECTS_MAX: usize = 1024;
-const NAME_MAX: usize = 63;
 /// Most keys, and most templates, of one project.
 const LISTED_MAX: usize = 32;
 
@@ -80,6 +79,17 @@ impl HostView<'_> {
     /// The refusal that the state machine would give.
     pub fn check(&self, request: &MdsRequest) -> Result<(), MdsError> {
         self.0.check(&rules::need(request))
+    }
+
+    /// The projects in which the host has at least this right.
+    pub fn projects(&self, right: Right) -> Vec<Project> {
+        self.0.projects(right)
+    }
+
+    /// The project of a volume or a file, if the host may change it.
+    pub fn project_of(&self, owner: VolumeId) -> Option<Project> {
+        let name = caller::project_of(self.0.tx(), owner)?;
+        self.projects(Right::Use).into_iter().find(|project| project.name == name)
     }
 
     pub fn reads_data(&self, data: VolumeId) -> bool {
@@ -196,6 +206,7 @@ pub(crate) fn call(meta: &mut Meta, client: ClientId, request: ProjectRequest) -
         | ProjectRequest::Passes { .. }
         | ProjectRequest::Rights { .. }
         | ProjectRequest::Dependents { .. }
+        | ProjectRequest::Describe { .. }
         | ProjectRequest::Enforced { .. }
         | ProjectRequest::Lagging { .. } => {
             return query(meta, &request);
@@ -208,6 +219,10 @@ pub(crate) fn query(meta: &Meta, request: &ProjectRequest) -> Answer {
     let tx = &meta.tx;
     match request {
         ProjectRequest::List => Ok(listing(tx, table::projects(tx))),
+        ProjectRequest::Describe { name } => {
+            let described = (table::project(tx, name)?, volumes::usage(tx, name), table::members(tx, name));
+            Ok(MdsReply::Project(ProjectReply::Described(Box::new(described))))
+        }
         ProjectRequest::Hosts => Ok(MdsReply::Project(ProjectReply::Hosts(table::hosts(tx)))),
         ProjectRequest::Rights { asked } => peers::rights(meta, None, asked),
         // Nothing is hidden from an administrator.
@@ -231,11 +246,7 @@ fn no_project(name: &str) -> MdsError {
 fn set(meta: &mut Meta, project: &Project, create: bool) -> Result<(), MdsError> {
     let tx = &meta.tx;
     let Project { name, keys, templates, .. } = project;
-    if !NameRule::new(NAME_MAX, "-_.").allows(name) {
-        return Err(MdsError::Invalid(format!(
-            "the name of a project has 1 to {NAME_MAX} letters, digits and `-_.`, and starts with a letter or a digit"
-        )));
-    }
+    cairn_wire::mds::projects::check_name(name)?;
     if keys.len().max(templates.len()) > LISTED_MAX || templates.iter().any(|name| name.len() > TAG_SIZE_MAX) {
         return Err(MdsError::Invalid(format!("a project has at most {LISTED_MAX} keys and as many templates")));
     }

@@ -11,7 +11,9 @@ use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobReply, JobRequest};
 use cairn_wire::mds::layers::{LayerReply, LayerRequest};
+use cairn_wire::mds::plans::TERMS;
 use cairn_wire::mds::projects::{ProjectReply, ProjectRequest, Right};
+use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,11 @@ pub(super) fn answer(caller: &Caller<'_>, request: &MdsRequest) -> Answer {
         caller.check(&rules::need(request))?;
     }
     match request {
+        Service(ServiceRequest::Get { key })
+            if key.strip_prefix(TERMS).is_some_and(|name| caller.right_in(name).is_some()) =>
+        {
+            caller.meta.query(request)
+        }
         Service(request) => records::read(caller, request),
         Project(ProjectRequest::Passes { claims }) => passes::issue(caller, claims),
         Project(ProjectRequest::Rights { asked }) => peers::rights(caller.meta, Some(caller), asked),
@@ -29,6 +36,7 @@ pub(super) fn answer(caller: &Caller<'_>, request: &MdsRequest) -> Answer {
             Ok(MdsReply::Project(ProjectReply::Dependents(dependents::of(caller.meta, *volume)?)))
         }
         Project(ProjectRequest::List) => Ok(super::listing(caller.tx(), caller.projects(Right::Read))),
+        Project(ProjectRequest::Describe { name }) if caller.right_in(name).is_none() => Err(super::no_project(name)),
         Project(ProjectRequest::Hosts) => {
             Ok(MdsReply::Project(ProjectReply::Hosts(Vec::from_iter(caller.host.clone()))))
         }

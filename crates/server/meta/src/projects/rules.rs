@@ -342,7 +342,7 @@ fn of_project(request: &ProjectRequest) -> Need<'_> {
     use ProjectRequest::*;
     match request {
         Redeem { .. } => Need::Link,
-        List | Hosts | Passes { .. } | Heard { .. } | Rights { .. } => Need::Host,
+        List | Hosts | Passes { .. } | Heard { .. } | Rights { .. } | Describe { .. } => Need::Host,
         Dependents { volume } => Need::Volume(*volume, Read),
         Enforced { .. } | Lagging { .. } => Need::Admin,
         Set { .. } | Delete { .. } | Add { .. } | Grant { .. } | Expel { .. } | SetPassKey { .. } => Need::Admin,

@@ -274,6 +274,8 @@ static EVENTS: &[Entry] = &[
         "While one is set, the hosts of services need it loaded.", &[("cairn key list", "List the keys")]),
     ("SEC-2004", Ok, "A key of encryption at rest was deleted.",
         "`cairn key export ID` still prints it, so it can be imported again.", &[("cairn key list", "List the keys")]),
+    ("SEC-3001", Ok, "A project was purged.",
+        "Its data, its backups and its credentials are gone.", &[("cairn project list", "List the projects")]),
     ("BRG-4001", Ok, "The synchronous replication of a volume was set up or ended.",
         "While it lasts, only block front ends and the bridge can open the volume.", &[REPLICATIONS]),
     ("BRG-4002", Ok, "A mirrored volume became the primary here. The event says why.",

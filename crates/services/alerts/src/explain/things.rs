@@ -54,6 +54,10 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
         Subject::Host(name) => return host(name, view, alerts),
         Subject::Path(_) if found.is_empty() => return None,
         Subject::Path(hosts) => (format!("The path {hosts} has a fault."), None),
+        Subject::Project(name) => {
+            let used = cairn_types::format_size(view.projects.iter().find(|it| it.name == *name)?.used());
+            (format!("The project {name} uses {used}.{verdict}"), None)
+        }
         Subject::Channel(_) => return None,
     };
     found.extend(extra.map(|finding| finding.for_cluster(&stat.name)));

@@ -209,6 +209,22 @@ pub(super) fn quota(view: &View) -> Vec<Condition> {
     Condition::of_cluster(format!("The capacity quota is {state}"), finding)
 }
 
+pub(super) fn project_quota(view: &View) -> Vec<Condition> {
+    let condition = |project: &cairn_admin::projects::Project| {
+        let quota = project.quota.filter(|quota| project.used() >= quota - quota / 10)?;
+        let name = &project.name;
+        let [used, quota] = [project.used(), quota].map(cairn_types::format_size);
+        let cause = format!("It has reserved or stores {used}, and its quota is {quota}.");
+        let finding =
+            Finding::new(Warning, cause, "At the quota, it gets no new volumes, snapshots, files or objects.")
+                .run(format!("cairn project show {name}"), "See what it stores")
+                .run(format!("cairn project set {name} --quota SIZE"), "Raise the quota");
+        let summary = format!("Project {name} has nearly used up its quota");
+        Some(Condition::new(crate::Subject::Project(name.clone()), summary, finding))
+    };
+    view.projects.iter().filter_map(condition).collect()
+}
+
 pub(super) fn placement(view: &View) -> Vec<Condition> {
     let sentence = |it: &Shortfall| {
         let mut names: Vec<String> = it.root.then(|| "the root directory".to_owned()).into_iter().collect();

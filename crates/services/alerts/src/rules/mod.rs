@@ -259,6 +259,8 @@ pub static RULES: &[Rule] = &[
         "The free space would not suffice to repair the loss of the largest failure domain."),
     rule("quota-reached", &[Warning, Critical], MINUTE, Check::State(data::quota),
         "90% of the capacity quota is used. Critical at 100%."),
+    rule("project-quota", &[Warning], MINUTE, Check::State(data::project_quota),
+        "A project uses 90% of its quota."),
     rule("space-forecast", &[Warning], 60 * MINUTE, Check::Figures(performance::forecast),
         "At its current growth, the cluster will be full within 14 days."),
     rule("repair-stuck", &[Warning], MINUTE, Check::State(data::stuck),

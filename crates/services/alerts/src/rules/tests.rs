@@ -280,6 +280,9 @@ const CASES: &[Case] = &[
     (|v| v.quota = Some(500), ""),
     (|v| v.quota = Some(440), "quota-reached WARNING"),
     (|v| v.quota = Some(400), "quota-reached CRITICAL"),
+    (|v| v.projects = vec![project(899, 899)], ""),
+    (|v| v.projects = vec![project(900, 0)], "project-quota:acme WARNING"),
+    (|v| v.projects = vec![project(10, 900)], "project-quota:acme WARNING"),
     (|v| v.repair_warning = Some("One host holds 9 B".to_owned()), "repair-space-low WARNING"),
     (
         |v| {
@@ -523,4 +526,9 @@ fn each_disk_flag_has_its_own_remedy() {
         assert!(finding.cause.contains(&format!("(flag {letter})")), "{finding:?}");
         assert!(finding.commands.iter().any(|it| it.command.contains(remedy)), "{finding:?}");
     }
+}
+
+fn project(size: u64, stored: u64) -> cairn_admin::projects::Project {
+    let name = "acme".to_owned();
+    cairn_admin::projects::Project { name, quota: Some(1000), size, stored: Some(stored), ..Default::default() }
 }

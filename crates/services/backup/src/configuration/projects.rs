@@ -1,11 +1,15 @@
 //! The projects in a backup of the configuration. Their hosts must join the new cluster, so they are only named.
 
+use crate::owned::{self, Span};
+use cairn_admin::plans::{self, Terms};
 use cairn_admin::projects::{self, ProjectUpdate};
 use cairn_admin::{Local, Result, keys, templates, volumes};
+use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::projects::{KeyState, PROJECT_TAG};
+use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct SavedProject {
@@ -15,6 +19,11 @@ pub(crate) struct SavedProject {
     templates: Vec<String>,
     /// The ids that they had.
     pub volumes: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    terms: Option<Terms>,
+    /// The keys and values of the records of its backups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    backups: BTreeMap<String, Span>,
 }
 
 /// Adds what a recovery leaves to the operator to `manual`.
@@ -22,7 +31,10 @@ pub(super) async fn read(local: &Local, manual: &mut BTreeSet<String>) -> Result
     let mut saved = Vec::new();
     for projects::Project { name, quota, keys, templates, directory, .. } in projects::list(local).await? {
         manual.extend(directory.map(|path| format!("{path} as the directory of project {name}")));
-        saved.push(SavedProject { name, quota, keys, templates, volumes: Vec::new() });
+        let terms = Some(plans::terms(&local.cluster, &name).await?);
+        let backups = crate::store(local).list::<Span>(&owned::prefix(&name)).await?;
+        let backups = backups.into_iter().map(|stored| (stored.key, stored.value.open_ended())).collect();
+        saved.push(SavedProject { name, quota, keys, templates, volumes: Vec::new(), terms, backups });
     }
     if saved.is_empty() {
         return Ok(saved);
@@ -63,10 +75,20 @@ impl SavedProject {
             projects::update(local, &self.name, update).await?;
         } else {
             projects::create(local, &self.name, update).await?;
+            self.restore_records(local).await?;
         }
         let assigned = self.assign(local, restored).await;
         projects::update(local, &self.name, ProjectUpdate { quota: self.quota, ..Default::default() }).await?;
         assigned.map(|()| absent)
+    }
+
+    async fn restore_records(&self, local: &Local) -> Result<()> {
+        let store = crate::store(local);
+        store.commit(Batch::new().put(plans::terms_key(&self.name), &self.terms.clone().unwrap_or_default())).await?;
+        for some in Vec::from_iter(&self.backups).chunks(TRANSACTION_ITEMS_MAX) {
+            store.commit(some.iter().fold(Batch::new(), |batch, (key, span)| batch.put(*key, *span))).await?;
+        }
+        Ok(())
     }
 
     /// A volume that was given a project since an earlier run stays there.

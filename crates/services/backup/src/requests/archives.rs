@@ -3,6 +3,7 @@
 use super::{NewRestore, Order};
 use crate::archive::versions::Selection;
 use crate::format::{Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
+use crate::owned;
 use crate::tasks::archive::save::{Origin, Save};
 use crate::tasks::archive::{buckets, needs_key, restore_bucket, restore_directory};
 use crate::tasks::{Task, restore, save};
@@ -12,6 +13,7 @@ use cairn_admin::{Error, Local, Result, attributes, backup_jobs, directories, ke
 use cairn_objects::catalog::check_bucket_name;
 use cairn_objects::key_users;
 use cairn_types::{InodeId, Timestamp, hex};
+use cairn_wire::mds::ask;
 use std::path::Path;
 
 /// A bucket is named by this and its own name. No volume has a slash, and the path of a directory begins with one.
@@ -30,6 +32,7 @@ pub(crate) struct Subject {
     /// Whether all that is new in it is encrypted, and the id of the master key for that.
     is_encrypted: bool,
     key: Option<String>,
+    project: Option<String>,
 }
 
 async fn id_of_key(local: &Local, name: Option<&str>) -> Result<Option<String>> {
@@ -47,16 +50,19 @@ impl Subject {
         let own = settings.iter().find(|(name, value)| name == "encryption" && value != "none");
         let key = id_of_key(local, own.map(|(_, key)| key.as_str())).await?;
         let series = Series { kind: SourceKind::Directory, ..Series::own(local, directory.inode) };
-        Ok(Self { series, name: directory.path, is_encrypted: own.is_some(), key })
+        let mut all = local.cluster.ask(ask::projects::List).await?.into_iter().map(|(project, _)| project);
+        let project = all.find(|it| it.directory.iter().any(|top| Path::new(&directory.path).starts_with(top)));
+        Ok(Self { series, name: directory.path, is_encrypted: own.is_some(), key, project: project.map(|it| it.name) })
     }
 
     async fn bucket(local: &Local, name: &str) -> Result<Self> {
-        let bucket = buckets(local).refresh().await?.bucket(name).await?;
-        let bucket = bucket.ok_or_else(|| Error::NotFound(format!("there is no bucket {name:?}")))?;
+        let view = buckets(local).refresh().await?;
+        let bucket = view.bucket(name).await?.ok_or_else(|| Error::NotFound(format!("there is no bucket {name:?}")))?;
+        let project = view.user(&bucket.owner).await?.and_then(|user| user.project.clone());
         let key = id_of_key(local, key_users::default_key(&bucket)).await?.or(buckets(local).store_key().await?);
         let series = Series { kind: SourceKind::Bucket, ..Series::own(local, bucket.id) };
         let is_encrypted = bucket.documents.contains_key("encryption");
-        Ok(Self { series, name: format!("{BUCKET_PREFIX}{name}"), is_encrypted, key })
+        Ok(Self { series, name: format!("{BUCKET_PREFIX}{name}"), is_encrypted, key, project })
     }
 
     /// Looks for these directories and buckets. Each comes once.
@@ -84,6 +90,12 @@ impl Subject {
 impl Order<'_> {
     /// The id of the key of its backup.
     pub async fn key_for(&self, local: &Local, subject: &Subject) -> Result<Option<String>> {
+        if let Some(project) = &subject.project {
+            let own = self.own_keys(local, project).await?;
+            if subject.key.as_ref().is_some_and(|key| own.contains(key)) {
+                return Ok(subject.key.clone());
+            }
+        }
         match self.key_id(local).await?.or_else(|| subject.key.clone()) {
             None if subject.is_encrypted => Err(needs_key(&subject.name)),
             key => Ok(key),
@@ -109,6 +121,13 @@ impl Order<'_> {
                 (Origin::Directory { inode, snapshot }, Some(taken.id.0))
             }
         };
+        match (&subject.project, origin.snapshot()) {
+            (Some(project), Some(snapshot)) => {
+                owned::note_directory(local, project, series, snapshot.created_ns).await?
+            }
+            (Some(project), None) => owned::note(local, &[(project, series.clone())]).await?,
+            (None, _) => {}
+        }
         let task = Task::SaveArchive(Save { origin, key, full: self.full, policy: self.policy.map(str::to_owned) });
         let job = self.job(local, series, name.as_str(), name, &task);
         let queued = backup_jobs::submit(&crate::store(local), vec![job]).await;

@@ -3,7 +3,7 @@
 use super::check_counts;
 use super::restore_plan::RestorePlan;
 use crate::catalog::{self, Everything, Filter, Several, moment};
-use crate::format::{Manifest, VolumeSettings};
+use crate::format::{Manifest, SourceKind, VolumeSettings};
 use crate::later_names::LaterNames;
 use crate::receipts::{self, Standing};
 use crate::repository::Listed;
@@ -13,7 +13,8 @@ use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
 use cairn_macros::boxed;
-use cairn_types::Timestamp;
+use cairn_types::{Timestamp, format_size};
+use cairn_wire::mds::MdsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -61,6 +62,8 @@ pub struct NewRestore {
     pub owner: Option<String>,
     /// The file of `path` replaces another file, and the objects of `key` or `prefix` replace others.
     pub overwrite: bool,
+    /// The project that the volumes join. The default is the one that each was in, if that still exists.
+    pub project: Option<String>,
 }
 
 /// What a restore has begun.
@@ -171,7 +174,13 @@ impl NewRestore {
     pub(super) fn task(&self, manifest: &Manifest) -> restore::Restore {
         let backup = manifest.id.clone();
         let settings = self.overriding(manifest.settings.clone());
-        restore::Restore { backup, settings, salvage: self.salvage, suffix: self.suffix.clone() }
+        restore::Restore {
+            backup,
+            settings,
+            salvage: self.salvage,
+            suffix: self.suffix.clone(),
+            project: self.project.clone(),
+        }
     }
 }
 
@@ -201,11 +210,13 @@ pub(crate) async fn restore_named(
             chosen.len()
         )));
     }
-    for backup in chosen.iter().filter(|backup| backup.id.series.is_own(local)) {
-        if let Some(project) = backup.settings.tags.get(cairn_wire::mds::projects::PROJECT_TAG) {
-            let name = &backup.name;
-            warnings
-                .push(format!("{name} is restored without its project; run `cairn project assign {project}` for it"));
+    if let Some(name) = &new.project {
+        let project = cairn_admin::projects::get(local, name).await?;
+        let volumes = chosen.iter().filter(|backup| backup.id.series.kind == SourceKind::Volume);
+        let needed = volumes.map(|backup| backup.size).fold(project.size + project.files_size, u64::saturating_add);
+        if let Some(quota) = project.quota.filter(|quota| needed > *quota).map(format_size) {
+            let text = format!("project `{name}` would have {}, and its quota is {quota}", format_size(needed));
+            return Err(MdsError::NoSpace(text).into());
         }
     }
     let plan = RestorePlan::new(local, target, new, Restoring { jobs: Vec::new(), skipped, warnings }).await?;

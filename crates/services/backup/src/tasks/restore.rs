@@ -5,16 +5,17 @@ use crate::contents::{self, Content, Holes};
 use crate::format::{BackupId, Manifest, VolumeSettings};
 use crate::objects::Objects;
 use crate::storage::REQUESTS_MAX;
-use crate::{Error, Result, keys};
+use crate::{Error, Result, keys, owned};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::dependents::VM_TAG;
 use cairn_admin::{Local, inheritance, qos, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_types::{InodeId, VolumeId};
-use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::projects::PROJECT_TAG;
+use cairn_wire::mds::{MdsError, VolumeInfo};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -29,6 +30,9 @@ pub(crate) struct Restore {
     /// It is appended to the tag `vm`, so that the copies form a machine of their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suffix: Option<String>,
+    /// The project that it must join.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// The volume durably holds the backup below `offset`.
@@ -123,6 +127,7 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     attempt.save(attempt.done(), manifest.data_size, &checkpoint).await?;
     fill(attempt, &objects, &manifest, task.salvage, &mut checkpoint).await?;
     report_protection(attempt, &task.settings, VolumeId(checkpoint.volume)).await?;
+    join_project(attempt, task, VolumeId(checkpoint.volume)).await?;
     reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await?;
     checkpoint.outcome(&attempt.job.volume)
 }
@@ -202,6 +207,24 @@ async fn fill(
     volume.close().await?;
     checkpoint.offset = u64::MAX;
     attempt.save(total, total, &*checkpoint).await
+}
+
+/// A full quota fails only a restore that has named the project.
+async fn join_project(attempt: &Attempt, task: &Restore, volume: VolumeId) -> Result<()> {
+    let local = &attempt.local;
+    let former = owned::former_project(local, &task.backup.series, &task.settings.tags).await?;
+    let Some(name) = task.project.as_ref().or(former) else { return Ok(()) };
+    let change = VolumeChange { tags: vec![(PROJECT_TAG.to_owned(), Some(name.clone()))], ..VolumeChange::default() };
+    match volumes::set(&local.cluster, volume, change).await {
+        Err(cairn_admin::Error::Service(error)) if matches!(error.mds(), Some(MdsError::NoSpace(_))) => {
+            if task.project.is_some() {
+                return Err(Error::refused(error.to_string()));
+            }
+            attempt.remark(format!("it is in no project until `cairn project assign {name}`, because {error}"));
+            Ok(())
+        }
+        outcome => Ok(outcome?),
+    }
 }
 
 /// Gives the complete volume its tags, its limits and its name.

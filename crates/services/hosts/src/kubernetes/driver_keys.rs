@@ -120,7 +120,7 @@ fn create_project(host: &StorageHost, name: &str) -> Result<()> {
         Ok(_) | Err(crate::Error::Exists(_)) => Ok(()),
         Err(error) => Err(error.into()),
     })?;
-    host.run("project create", &[name.to_owned(), format!("--directory={dir}")])
+    host.run("project create", &[name.to_owned(), format!("--directory={dir}"), "--own-settings".to_owned()])
 }
 
 #[cfg(test)]

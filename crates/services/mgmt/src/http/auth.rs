@@ -41,10 +41,17 @@ async fn quorum_is_lost(core: &Core) {
     }
 }
 
-/// A token of release 0.2.0 was given nothing, and its program must keep working. It gets the keys and the templates
-/// that its volumes have, for a request that can name one.
+/// Adds the keys and the templates of the caller's project, for a request that can name one. A stored token of release
+/// 0.2.0 has no lists, and gets those that its volumes have.
 pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, rules: &Rules) -> ApiResult<Scope> {
-    if !scope.lacks_lists() || (method.is_safe() && !rules.reads_grants) {
+    if method.is_safe() && !rules.reads_grants {
+        return Ok(scope);
+    }
+    if let Some(name) = scope.project().map(str::to_owned) {
+        let project = core.run(async move |local| cairn_admin::projects::get(&local, &name).await).await?;
+        return Ok(scope.or_listed(project.keys, project.templates));
+    }
+    if !scope.lacks_lists() {
         return Ok(scope);
     }
     core.cache.catch_up().await?;

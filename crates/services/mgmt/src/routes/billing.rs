@@ -19,6 +19,7 @@ pub async fn run(app: App) {
     let sample = handle.run(async move |local: Local| {
         tokio::select! {
             () = billing::VOLUMES.run(&local) => {}
+            () = cairn_customers::usage::PROJECTS.run(&local) => {}
             () = cairn_objects::billing::BUCKETS.run(&local) => {}
             () = app.stopping() => {}
         }
@@ -37,10 +38,12 @@ pub fn routes() -> OpenApiRouter<App> {
 struct MonthQuery {
     /// A calendar month in UTC: `YYYY-MM`, `last`, or `current`, which is the default.
     month: Option<String>,
-    /// `volume`, `tag`, `tier`, or for S3 `user` or `bucket`. Default: `tag` with a tag, and otherwise `volume`.
+    /// `volume`, `tag`, `tier`, `project`, `template`, or for S3 `user` or `bucket`. Default: `tag` with a tag, and otherwise `volume`.
     by: Option<String>,
     /// The key of the tag whose values get rows of their own.
     tag: Option<String>,
+    /// Only the usage of this project.
+    project: Option<String>,
     /// Returns only the first rows, for a preview. Default: all.
     rows_max: Option<usize>,
 }
@@ -49,8 +52,12 @@ struct MonthQuery {
 async fn report(app: &App, scope: &Scope, query: &MonthQuery) -> ApiResult<MonthlyUsage> {
     let _permit = REPORTS.acquire().await;
     let month = query.month.as_deref().unwrap_or("current");
-    let request = UsageRequest { month, by: query.by.as_deref(), tag: query.tag.as_deref() };
-    let mut usage = billing::report(&app.handle, scope, request).await?;
+    let scope = match &query.project {
+        Some(name) => super::projects::check_scope(scope, name).map(|()| Scope::of_project(name))?,
+        None => scope.clone(),
+    };
+    let request = UsageRequest { month, by: query.by.as_deref(), tag: query.tag.as_deref(), s3_users: None };
+    let mut usage = cairn_customers::usage::monthly(&app.handle, &scope, request).await?;
     usage.rows.truncate(query.rows_max.unwrap_or(usize::MAX));
     Ok(usage)
 }

@@ -1,6 +1,6 @@
 //! Uploading an image or a snapshot stream, and downloading a volume as an image.
 
-use super::volumes::{VolumePath, check_foreign_tags, is_placing, warned, with_volume};
+use super::volumes::{VolumePath, admit_new, is_placing, warned, with_volume};
 use crate::http::server::Peer;
 use crate::http::upload::Upload;
 use crate::http::{audit, auth};
@@ -132,6 +132,7 @@ impl ImportQuery {
         let qos = qos.map_err(|error| Problem::invalid(format!("qos: {error}")))?;
         let tags = tags.map(|(key, value)| (key, Some(value.unwrap_or_default()))).chain(qos.to_tags()).collect();
         let new = NewVolume {
+            project: None,
             name: self.name,
             size: None,
             snapshot: None,
@@ -218,8 +219,7 @@ async fn import_volume(
     let is_dry_run = query.dry_run == Some(true);
     let mut request = query.into_request(&pairs)?;
     let size = body_size(&parts)?;
-    check_foreign_tags(&app, &scope, &request.change).await?;
-    scope.apply(&mut request.change)?;
+    request.change = admit_new(&app, &scope, request.change).await?;
     scope.check_name(&request.name)?;
     let _permit = admit(&parts)?;
     let is_placing = is_placing(&scope, &request.change);

@@ -195,7 +195,12 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
             jobs: jobs.as_deref(),
             ha: ha.unwrap_or_default(),
             services: placed.unwrap_or_default(),
-            volumes: volumes.iter().map(|volume| &volume.info).collect(),
+            volumes: Vec::from_iter(volumes.iter().map(|volume| prometheus::Volume {
+                info: &volume.info,
+                used: volume.used,
+                project: volume.tag(cairn_wire::mds::projects::PROJECT_TAG),
+                template: volume.template(),
+            })),
             only_volumes,
         };
         page.render() + &services

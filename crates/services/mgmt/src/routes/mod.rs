@@ -9,6 +9,7 @@ pub(crate) mod billing;
 mod cluster;
 mod config;
 mod csi;
+mod customers;
 mod damage;
 mod directories;
 mod directory_snapshots;
@@ -107,6 +108,7 @@ fn api() -> OpenApiRouter<App> {
         keys::routes,
         nodes::routes,
         projects::routes,
+        customers::routes,
         attachments::routes,
         policies::routes,
         backups::routes,

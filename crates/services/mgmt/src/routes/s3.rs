@@ -58,6 +58,9 @@ struct NewS3User {
     access_key: Option<String>,
     /// The secret of that key.
     secret_key: Option<String>,
+    /// The project that the user belongs to.
+    #[schema(example = json!(null))]
+    project: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -104,6 +107,9 @@ struct NewS3Bucket {
 #[serde(deny_unknown_fields)]
 struct S3UserUpdate {
     disabled: Option<bool>,
+    /// Moves the user, with the buckets, into this project. An empty text stands for none.
+    #[schema(example = json!(null))]
+    project: Option<String>,
     /// Most requests per second, over all gateways.
     request_limit: Option<u64>,
     /// Most bytes per second, for uploads and downloads together; at least 1048576.
@@ -172,8 +178,12 @@ async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiRe
     let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
     let key = NewKey { access_key: new.access_key, secret_key: new.secret_key, ..NewKey::default() };
     let key = key.build().map_err(cairn_service::Error::from)?;
-    let created =
-        catalog(&app).create_user_with_id(&new.name, new.id.as_deref(), new.email.as_deref(), quota, key).await?;
+    let catalog = catalog(&app);
+    catalog.check_project(new.project.as_deref()).await?;
+    let created = catalog.create_user_with_id(&new.name, new.id.as_deref(), new.email.as_deref(), quota, key).await?;
+    if let Some(project) = &new.project {
+        catalog.set_project(&new.name, project).await?;
+    }
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -187,7 +197,7 @@ async fn get_s3_user(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult
 /// Disables or enables an S3 user, or changes the user's quota and rate limits.
 #[utoipa::path(patch, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
     request_body = S3UserUpdate, responses((status = 200, body = UserInfo)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit request_limit")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit project request_limit")))))]
 async fn update_s3_user(
     _: Admin,
     app: App,
@@ -198,6 +208,9 @@ async fn update_s3_user(
     let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
     let change =
         UserChange { disabled: new.disabled, quota, requests: new.request_limit, bandwidth: new.bandwidth_limit };
+    if let Some(project) = &new.project {
+        catalog.set_project(&name, project).await?;
+    }
     catalog.update_user(&name, change).await?;
     Ok(Json(catalog.user_info(&name).await?))
 }

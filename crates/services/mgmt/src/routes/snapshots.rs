@@ -248,7 +248,7 @@ async fn protect_snapshot(
 ) -> ApiResult<StatusCode> {
     app.run(async move |local| {
         let snapshot = snapshot_protection::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
-        snapshot_protection::protect(&local, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
+        snapshot_protection::protect(&local, &caller.scope, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
     })
     .await
 }
@@ -264,7 +264,7 @@ async fn unprotect_snapshot(
 ) -> ApiResult<StatusCode> {
     app.run(async move |local| {
         let snapshot = snapshot_protection::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
-        snapshot_protection::unprotect(&local, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
+        snapshot_protection::unprotect(&local, &caller.scope, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
     })
     .await
 }

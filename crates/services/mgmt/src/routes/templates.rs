@@ -63,8 +63,15 @@ async fn get_template(Viewer(caller): Viewer, app: App, Path(name): Path<String>
     Ok(Json(Template::from(&app.run(async move |local| templates::get(&local.cluster, &name).await).await?)))
 }
 
-/// Changes a template. Existing volumes keep their settings.
-#[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ApplyQuery {
+    /// Also changes the volumes that have the template.
+    apply: Option<bool>,
+}
+
+/// Changes a template. Existing volumes keep their settings, unless `apply` is set.
+#[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path), ApplyQuery),
     request_body = TemplateUpdate, responses((status = 200, body = Template)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
         .records("bandwidth_limit chunk_size encoding failure_domain iops_limit qos replicas tier")))))]
@@ -72,11 +79,13 @@ async fn update_template(
     Operator(caller): Operator,
     app: App,
     Path(name): Path<String>,
+    Query(ApplyQuery { apply }): Query<ApplyQuery>,
     Json(update): Json<TemplateUpdate>,
 ) -> ApiResult<Json<Template>> {
     check_not_of_s3(&app, &caller, &name).await?;
     let change = templates::Definition { name, settings: update.settings()?, qos: update.qos };
-    let (changed, warnings) = app.run(async move |local| templates::update(&local, change).await).await?;
+    let (changed, warnings) =
+        app.run(async move |local| templates::update(&local, change, apply == Some(true)).await).await?;
     Ok(Json(Template { warnings, ..Template::from(&changed) }))
 }
 

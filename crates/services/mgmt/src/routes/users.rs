@@ -23,6 +23,9 @@ struct NewUser {
     #[schema(min_length = 8, max_length = 256)]
     password: String,
     role: Role,
+    /// Limits the user to this project.
+    #[schema(example = json!(null))]
+    project: Option<String>,
 }
 
 /// Absent fields stay as they are.
@@ -43,9 +46,10 @@ async fn list_users(_: Admin, app: App, Query(page): Query<PageQuery>) -> ApiRes
 
 /// Creates a user.
 #[utoipa::path(post, path = "/users", tag = "users", request_body = NewUser, responses((status = 201, body = User)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("name role")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("name project role")))))]
 async fn create_user(_: Admin, app: App, Json(new): Json<NewUser>) -> ApiResult<(StatusCode, Json<User>)> {
-    Ok((StatusCode::CREATED, Json(users::create(&app.store, Batch::new(), &new.name, new.role, &new.password).await?)))
+    let user = users::create(&app.store, Batch::new(), &new.name, new.role, new.project, &new.password).await?;
+    Ok((StatusCode::CREATED, Json(user)))
 }
 
 /// Changes the role or the password of a user.

@@ -151,8 +151,8 @@ async fn list_usage(
     Query(page): Query<PageQuery>,
     Query(query): Query<UsageQuery>,
 ) -> ApiResult<Json<Page<TagUsage>>> {
-    let sums = move |volumes: Vec<Arc<CachedVolume>>| {
-        page.of(usage::by_tag(volumes.iter().map(|it| (&it.info, it.tag(&query.tag)))), |sum| sum.value.clone())
-    };
-    scan(&app, &caller.scope, sums).await.map(Json)
+    let summand = move |it: &Arc<CachedVolume>| (it.info.clone(), it.used, it.tag(&query.tag).map(str::to_owned));
+    let volumes = scan(&app, &caller.scope, move |volumes| Ok(Vec::from_iter(volumes.iter().map(summand)))).await?;
+    let sums = app.run(async move |local| Ok(usage::by_tag(&local.cluster, &volumes).await)).await?;
+    page.of(sums, |sum| sum.value.clone()).map(Json)
 }

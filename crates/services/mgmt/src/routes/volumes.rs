@@ -10,10 +10,11 @@ use cairn_admin::dependents::{self, Operation, VM_TAG};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::trash::{self, Choice, Plan};
 use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
-use cairn_admin::{Error, Local, inheritance, jobs, rollback, snapshots};
+use cairn_admin::{Error, Local, inheritance, jobs, plans, rollback, snapshots};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::stripes::SealEffort;
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,9 +143,20 @@ pub(super) fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> 
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
+/// Puts a new volume into the scope of a limited caller, and holds that to its plan.
+pub(super) async fn admit_new(core: &Core, scope: &Scope, mut change: VolumeChange) -> ApiResult<VolumeChange> {
+    if !scope.is_limited() {
+        return Ok(change);
+    }
+    check_foreign_tags(core, scope, &change).await?;
+    scope.apply(&mut change)?;
+    let scope = scope.clone();
+    core.run(async move |local| plans::admit(&local.cluster, &scope, None, &mut change).await.map(|()| change)).await
+}
+
 /// Refuses a limited caller the tags that would put its volume among those of others: the tag of another token, and the
 /// virtual machine of a volume outside its scope, whose snapshots and failovers the volume would join.
-pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
+async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
     let tags = || change.tags.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
     if !scope.is_limited() || tags().next().is_none() {
         return Ok(());
@@ -194,7 +206,7 @@ pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
     responses((status = 201, body = Volume)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().subject(Subject::InField("snapshot".into()))
         .records("bandwidth_limit chunk_size encoding encryption_key failure_domain iops_limit name replicas size")
-        .records("qos snapshot tags template tier")))))]
+        .records("project qos snapshot tags template tier")))))]
 async fn create_volume(
     Operator(caller): Operator,
     app: App,
@@ -204,8 +216,8 @@ async fn create_volume(
     let settings = new.settings()?;
     let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).chain(new.qos.to_tags()).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
-    check_foreign_tags(&app, &scope, &change).await?;
-    scope.apply(&mut change)?;
+    change.tags.extend(new.project.map(|name| (PROJECT_TAG.to_owned(), Some(name))));
+    let change = admit_new(&app, &scope, change).await?;
     scope.check_name(&new.name)?;
     let name = Some(new.name);
     let size = new.size;
@@ -262,13 +274,15 @@ async fn update_volume(
     let settings = update.settings()?;
     let name = update.name;
     let tags = update.tags.into_iter().chain(update.qos.to_tags()).collect();
-    let change = VolumeChange { template: update.template, settings, tags };
+    let mut change = VolumeChange { template: update.template, settings, tags };
     caller.scope.check(&change)?;
     let is_placing = is_placing(&caller.scope, &change);
     check_foreign_tags(&app, &caller.scope, &change).await?;
     name.iter().try_for_each(|name| caller.scope.check_name(name))?;
     let volume = checked.id_or_name(Kind::Volume, path.volume);
+    let scope = caller.scope.clone();
     let volume = change_volume(&app, &caller.scope, volume, async move |local, info| {
+        plans::admit(&local.cluster, &scope, Some(info.volume), &mut change).await?;
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {
             volumes::rename(&local.cluster, info.volume, name).await?;

@@ -106,8 +106,9 @@ impl Collector for Families {
         for family in self.0.iter().filter(|family| !family.samples.is_empty()) {
             let mut encoder = encoder.encode_descriptor(&family.name, &family.help, None, family.kind)?;
             for (values, value) in &family.samples {
-                let labels: Vec<(&str, &str)> =
-                    family.labels.iter().zip(values).map(|(k, v)| (*k, v.as_str())).collect();
+                let labels = family.labels.iter().zip(values).map(|(k, v)| (*k, v.as_str()));
+                // To Prometheus an empty label is an absent one.
+                let labels = Vec::from_iter(labels.filter(|label| !matches!(label, ("project" | "template", ""))));
                 let mut sample = encoder.encode_family(&labels)?;
                 match (value, family.kind) {
                     (Value::Number(value), MetricType::Counter) => {

@@ -34,9 +34,19 @@ pub struct Page<'a> {
     /// The number of placed services in each state.
     pub services: Vec<(&'static str, usize)>,
     /// The volumes that the caller may see.
-    pub volumes: Vec<&'a VolumeInfo>,
+    pub volumes: Vec<Volume<'a>>,
     /// The caller may see nothing but these volumes.
     pub only_volumes: bool,
+}
+
+/// A volume, with what its series need.
+#[derive(Clone, Copy)]
+pub struct Volume<'a> {
+    pub info: &'a VolumeInfo,
+    /// The bytes that it and its snapshots use at most.
+    pub used: u64,
+    pub project: Option<&'a str>,
+    pub template: Option<&'a str>,
 }
 
 /// The counters of one thing, with its label values.
@@ -224,7 +234,7 @@ impl Page<'_> {
             let family = out.gauge(&format!("cluster_{name}"), &[], help);
             stat.and(value).into_iter().for_each(|value| family.set(Vec::new(), value as f64));
         };
-        let provisioned = self.volumes.iter().fold(0u64, |sum, volume| sum.saturating_add(volume.size));
+        let provisioned = self.volumes.iter().fold(0u64, |sum, volume| sum.saturating_add(volume.info.size));
         single("repair_suspended", stat.map(|it| it.brake.is_some().into()), "1 while repair waits for an operator.");
         single("replicating_chunks", stat.map(|it| it.chunks.replicating), "Chunks with a rebuild in progress.");
         single("damaged_replicas", stat.map(|it| it.damaged), "Replicas with a damaged block.");
@@ -384,18 +394,20 @@ impl Page<'_> {
     }
 
     fn volumes(&self, out: &mut Families) {
-        const LABELS: &[&str] = &["volume", "volume_id"];
-        let labels = |volume: &VolumeInfo| vec![volume.name.clone(), volume.volume.0.to_string()];
-        let allocated = |volume: &VolumeInfo| volume.chunks.saturating_mul(volume.chunk_size);
-        let mut largest: Vec<&VolumeInfo> = self.live.iter().flat_map(|_| &self.volumes).copied().collect();
-        let by_id: BTreeMap<_, _> = largest.iter().map(|volume| (volume.volume, *volume)).collect();
-        largest.sort_unstable_by_key(|volume| (std::cmp::Reverse(allocated(volume)), volume.volume));
+        const LABELS: &[&str] = &["volume", "volume_id", "project", "template"];
+        let labels = |Volume { info, project, template, .. }: &Volume<'_>| {
+            let [project, template] = [project, template].map(|name| name.unwrap_or_default().to_owned());
+            vec![info.name.clone(), info.volume.0.to_string(), project, template]
+        };
+        let mut largest: Vec<&Volume<'_>> = self.live.iter().flat_map(|_| &self.volumes).collect();
+        let by_id: BTreeMap<_, _> = largest.iter().map(|volume| (volume.info.volume, *volume)).collect();
+        largest.sort_unstable_by_key(|volume| (std::cmp::Reverse(volume.used), volume.info.volume));
         largest.truncate(VOLUMES_WITH_SPACE_MAX);
         let family = out.gauge("volume_size_bytes", LABELS, "Size of the volume.");
-        largest.iter().for_each(|volume| family.set(labels(volume), volume.size as f64));
-        let help = "Size of the allocated chunks of the volume and its snapshots, without replicas.";
+        largest.iter().for_each(|volume| family.set(labels(volume), volume.info.size as f64));
+        let help = "Size of the chunks with data of the volume and its snapshots, without replicas.";
         let family = out.gauge("volume_allocated_bytes", LABELS, help);
-        largest.iter().for_each(|volume| family.set(labels(volume), allocated(volume) as f64));
+        largest.iter().for_each(|volume| family.set(labels(volume), volume.used as f64));
         let opens = self.live.iter().flat_map(|(_, snapshot)| &snapshot.volume_totals);
         let mut opens = opens.filter_map(|open| Some((open, by_id.get(&open.volume)?)));
         let busiest = opens.by_ref().take(VOLUMES_WITH_IO_MAX).map(|(open, volume)| Row {
@@ -424,6 +436,10 @@ mod tests {
     use crate::fixtures::{at, figures, report, stat};
     use cairn_metrics::{Report, Source};
     use cairn_types::{ClientId, FailureDomain, VolumeId};
+
+    fn plain(info: &VolumeInfo) -> Volume<'_> {
+        Volume { info, used: info.chunks * info.chunk_size, project: None, template: None }
+    }
 
     fn volume(id: u64, name: &str) -> VolumeInfo {
         VolumeInfo {
@@ -460,11 +476,15 @@ mod tests {
         stat.cs[0].location.host_name = "a\"} 1\nforged{x=\"\\".to_owned();
         let snapshot = snapshot(&stat, 2);
         let own = volume(1, "x\"y");
-        let mut page = Page { live: Some((&stat, &snapshot)), volumes: vec![&own], ..Page::default() };
+        let mut page = Page {
+            live: Some((&stat, &snapshot)),
+            volumes: vec![Volume { project: Some("acme"), ..plain(&own) }],
+            ..Page::default()
+        };
         let text = page.render();
         for line in [
             r#"cairn_host_operations_total{host="a\"} 1\nforged{x=\"\\",op="read"} 2"#,
-            r#"cairn_volume_latency_seconds_bucket{volume="x\"y",volume_id="1",client="0",op="read",le="0.0005"} 2"#,
+            r#"cairn_volume_latency_seconds_bucket{volume="x\"y",volume_id="1",project="acme",client="0",op="read",le="0.0005"} 2"#,
             r#"cairn_cluster_latency_seconds_sum{op="read"} 0.0006"#,
         ] {
             assert!(text.contains(line), "{line} in {text}");
@@ -483,7 +503,8 @@ mod tests {
         let snapshot = snapshot(&stat, 200);
         let volumes = (0..100_000).map(|id| volume(id, "vm")).collect::<Vec<_>>();
         let text =
-            Page { live: Some((&stat, &snapshot)), volumes: volumes.iter().collect(), ..Page::default() }.render();
+            Page { live: Some((&stat, &snapshot)), volumes: volumes.iter().map(plain).collect(), ..Page::default() }
+                .render();
         assert!(text.len() < 20 << 20, "{} bytes", text.len());
         assert!(text.contains("omitted{series=\"io\"} 9000") && text.contains("omitted{series=\"space\"} 90000"));
     }

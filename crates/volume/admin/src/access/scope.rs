@@ -5,6 +5,7 @@ use crate::{Error, Local, Result, keys};
 use cairn_macros::boxed;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{TAG_SIZE_MAX, VolumeChange};
+use cairn_wire::mds::projects::PROJECT_TAG;
 
 /// Prefixes of the tag keys that Cairn and its Kubernetes driver act on.
 const RESERVED_TAGS: [&str; 2] = ["cairn.", "csi."];
@@ -104,6 +105,35 @@ impl Scope {
             )));
         }
         Ok(Self { tag: Some((key, value)), ..Self::ALL })
+    }
+
+    /// The scope of a project's tokens and users.
+    pub fn of_project(name: &str) -> Self {
+        Self {
+            tag: Some((PROJECT_TAG.to_owned(), name.to_owned())),
+            keys: Some(Vec::new()),
+            templates: Some(Vec::new()),
+        }
+    }
+
+    /// The project to which it is limited.
+    pub fn project(&self) -> Option<&str> {
+        self.tag.as_ref().filter(|(key, _)| key == PROJECT_TAG).map(|(_, name)| name.as_str())
+    }
+
+    /// Where a project's token was given no keys or no templates, it has those of the project.
+    #[must_use]
+    pub fn or_listed(self, keys: Vec<String>, templates: Vec<String>) -> Self {
+        let given = |list: Option<Vec<String>>| list.filter(|list| !list.is_empty());
+        Self { keys: given(self.keys).or(Some(keys)), templates: given(self.templates).or(Some(templates)), ..self }
+    }
+
+    pub(crate) fn default_template(&self) -> Option<&str> {
+        self.templates.as_ref()?.first().map(String::as_str)
+    }
+
+    pub(crate) fn pair(&self) -> Option<&(String, String)> {
+        self.tag.as_ref()
     }
 
     /// The tag as `KEY=VALUE`.

@@ -342,7 +342,8 @@ async fn create_from(
     created_by: Option<String>,
 ) -> Result<CreatedToken> {
     check_name("token", &new.name)?;
-    let tag = Scope::parse(new.tag.as_deref())?.tag();
+    let scope = Scope::parse(new.tag.as_deref())?;
+    let tag = scope.tag();
     if tag.is_some() && new.role == Role::Admin {
         return Err(Error::Invalid("a token that is limited to a tag has the role viewer or operator".to_owned()));
     }
@@ -366,6 +367,9 @@ async fn create_from(
                 "user `{name}` has the role {}; a token cannot allow more",
                 user.value.role
             )));
+        }
+        if let Some(project) = user.value.project.as_deref().filter(|project| scope.project() != Some(project)) {
+            return Err(Error::Refused(format!("user `{name}` is limited to project `{project}`; so must a token be")));
         }
         batch = batch.expect(user.key, user.revision);
         owner = Some(Owner { name, id: user.value.id });

@@ -6,6 +6,7 @@ use cairn_env_real::clock;
 use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::Timestamp;
+use cairn_wire::mds::ask;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,6 +20,9 @@ pub struct User {
     pub name: String,
     /// What the user may do.
     pub role: Role,
+    /// The project to which the user is limited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// The creation time in nanoseconds since 1970.
     pub created_ns: u64,
 }
@@ -29,6 +33,8 @@ pub(super) struct UserRecord {
     pub id: String,
     pub name: String,
     pub role: Role,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     pub password: PasswordHash,
     pub created_ns: Timestamp,
 }
@@ -36,8 +42,8 @@ pub(super) struct UserRecord {
 impl Record for UserRecord {}
 
 impl From<UserRecord> for User {
-    fn from(UserRecord { name, role, created_ns: created_at, .. }: UserRecord) -> Self {
-        Self { name, role, created_ns: created_at.as_nanos() }
+    fn from(UserRecord { name, role, project, created_ns: created_at, .. }: UserRecord) -> Self {
+        Self { name, role, project, created_ns: created_at.as_nanos() }
     }
 }
 
@@ -57,7 +63,7 @@ pub(super) fn caller(Stored { key, value: user, revision, .. }: Stored<UserRecor
         user: Some(user.name),
         token: None,
         role: user.role,
-        scope: Scope::ALL,
+        scope: user.project.as_deref().map_or(Scope::ALL, Scope::of_project),
         expires_ns: None,
         records: vec![(key, revision)],
         is_member: false,
@@ -89,11 +95,30 @@ pub async fn list(store: &Store) -> Result<Vec<User>> {
     Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())
 }
 
+fn check_role(role: Role, project: Option<&String>) -> Result<()> {
+    if project.is_some() && role == Role::Admin {
+        return Err(Error::Invalid("a user of a project has the role viewer or operator".to_owned()));
+    }
+    Ok(())
+}
+
 #[boxed]
-pub async fn create(store: &Store, batch: Batch, name: &str, role: Role, password: &str) -> Result<User> {
+pub async fn create(
+    store: &Store,
+    batch: Batch,
+    name: &str,
+    role: Role,
+    project: Option<String>,
+    password: &str,
+) -> Result<User> {
     check_name("user", name)?;
+    check_role(role, project.as_ref())?;
+    if let Some(name) = project.clone() {
+        // This request needs the level at which no management service ignores the limit.
+        store.handle().ask(ask::projects::Describe { name }).await?;
+    }
     let password = PasswordHash::new(password).await?;
-    let user = UserRecord { id: new_id(), name: name.to_owned(), role, password, created_ns: clock::wall() };
+    let user = UserRecord { id: new_id(), name: name.to_owned(), role, project, password, created_ns: clock::wall() };
     let key = format!("{PREFIX}{name}");
     match store.commit(batch.expect(&key, 0).put(&key, &user)).await {
         Err(cairn_service::Error::Conflict { .. }) => Err(Error::Exists(format!("user `{name}` exists already"))),
@@ -112,6 +137,7 @@ pub async fn update(
 ) -> Result<User> {
     let Stored { key, value: mut user, revision, .. } = require(store, name).await?;
     user.role = role.unwrap_or(user.role);
+    check_role(user.role, user.project.as_ref())?;
     if let Some(password) = password {
         user.password = PasswordHash::new(password).await?;
     }

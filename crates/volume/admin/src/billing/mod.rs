@@ -7,6 +7,6 @@ mod tests;
 mod volumes;
 
 pub use cairn_records::billing::*;
-pub use report::{Grouping, MonthlyUsage, UsageRequest, UsageRow, last_sample, report};
+pub use report::{Grouping, MonthlyUsage, UsageRequest, UsageRow, for_each_line, last_sample, report};
 pub use sheet::Sheet;
 pub use volumes::VOLUMES;

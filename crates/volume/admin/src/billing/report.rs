@@ -6,9 +6,11 @@ use super::{Item, Ledger, Month};
 use crate::access::Scope;
 use crate::{Error, Result};
 use cairn_macros::boxed;
-use cairn_service::{Handle, Store};
+use cairn_service::{Handle, Store, Stored};
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
+use cairn_wire::mds::plans::{TERMS, Terms};
+use cairn_wire::mds::projects::PROJECT_TAG;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +28,8 @@ pub enum Grouping {
     Tier,
     User,
     Bucket,
+    Project,
+    Template,
 }
 
 impl Grouping {
@@ -35,11 +39,15 @@ impl Grouping {
             None | Some("tag") if has_tag => Ok(Self::Tag),
             None | Some("volume") => Ok(Self::Volume),
             Some("tag") => invalid("usage by tag needs the key of a tag"),
-            Some("tier" | "user" | "bucket") if has_tag => invalid("a tag applies only to usage by volume or by tag"),
+            Some("tier" | "user" | "bucket" | "project" | "template") if has_tag => {
+                invalid("a tag applies only to usage by volume or by tag")
+            }
+            Some("project") => Ok(Self::Project),
+            Some("template") => Ok(Self::Template),
             Some("tier") => Ok(Self::Tier),
             Some("user") => Ok(Self::User),
             Some("bucket") => Ok(Self::Bucket),
-            Some(_) => invalid("usage is summed by `volume`, `tag`, `tier`, `user` or `bucket`"),
+            Some(_) => invalid("usage is summed by `volume`, `tag`, `tier`, `project`, `template`, `user` or `bucket`"),
         }
     }
 
@@ -54,6 +62,8 @@ pub struct UsageRequest<'a> {
     pub month: &'a str,
     pub by: Option<&'a str>,
     pub tag: Option<&'a str>,
+    /// The ids of the S3 users of the caller's project, if it is limited to one.
+    pub s3_users: Option<&'a [String]>,
 }
 
 /// The usage of one calendar month in UTC.
@@ -89,6 +99,18 @@ pub struct UsageRow {
     pub user: Option<String>,
     /// The value of the requested tag.
     pub tag_value: Option<String>,
+    /// The name of the project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// Its id. A later project of the same name has another, and one from before release 0.6.0 has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<String>,
+    /// What the project has stored: `volumes`, `files`, `objects` or `backups`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+    /// The template of the volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
     pub tier: Option<u8>,
     /// The row is for time in the trash.
     pub in_trash: bool,
@@ -137,10 +159,16 @@ impl<'a> Sums<'a> {
     fn row(&mut self, item: Item, seen_at: u64) -> &mut UsageRow {
         let non_empty = |text: String| (!text.is_empty()).then_some(text);
         let tag_value = self.tag.and_then(|key| item.tag(key)).map(str::to_owned);
-        let Item { id, name, tier, in_trash, user_id, user, .. } = item;
+        let Item { id, name, tier, in_trash, user_id, user, account, template, .. } = item;
+        let account = account.split_once('@').filter(|_| self.grouping == Grouping::Project);
+        let (project, project_id) = account.map(|(name, id)| (name.to_owned(), id.to_owned())).unzip();
+        // Only volumes have a tier.
+        let kind = account.map(|_| if tier.is_some() { "volumes".to_owned() } else { name.clone() });
+        let template = template.filter(|_| matches!(self.grouping, Grouping::Project | Grouping::Template));
         let id = non_empty(id).filter(|_| matches!(self.grouping, Grouping::Volume | Grouping::Bucket));
-        let key = format!("{id:?} {user_id} {tag_value:?} {tier:?} {in_trash}");
+        let key = format!("{id:?} {user_id} {tag_value:?} {account:?} {kind:?} {template:?} {tier:?} {in_trash}");
         let new = UsageRow { id, user_id: non_empty(user_id), tag_value, tier, in_trash, ..UsageRow::default() };
+        let new = UsageRow { project, project_id: project_id.and_then(non_empty), kind, template, ..new };
         let (row, named_at) = self.rows.entry(key).or_insert((new, 0));
         if row.id.is_some() && seen_at >= *named_at {
             row.name = Some(name);
@@ -180,12 +208,12 @@ impl<'a> Sums<'a> {
     }
 }
 
-/// The usage of a month. A limited caller gets the time in which volumes had its tag.
+/// The usage of a month. A limited caller gets the time in which volumes had its tag, or were in its project.
 #[boxed]
 pub async fn report(handle: &Handle, scope: &Scope, request: UsageRequest<'_>) -> Result<MonthlyUsage> {
     let grouping = Grouping::parse(request.by, request.tag.is_some())?;
     let ledger = grouping.ledger();
-    if ledger == Ledger::S3 && scope.is_limited() {
+    if ledger == Ledger::S3 && scope.is_limited() && request.s3_users.is_none() {
         return Err(Error::Forbidden("a token that is limited to a tag cannot read the usage of S3".to_owned()));
     }
     let now = Timestamp::from_nanos(handle.clock().await?.status().believed_ns);
@@ -197,20 +225,29 @@ pub async fn report(handle: &Handle, scope: &Scope, request: UsageRequest<'_>) -
     let (head, _) = ledger.head(&store).await?;
     let reading = head.seconds(month);
     let mut sums = Sums::new(grouping, request.tag);
-    let mut next = Some(String::new());
-    while let Some(after) = next {
-        let (page, is_last) = store.page::<Line>(&ledger.lines_prefix(month), &after, PAGE_SIZE).await?;
-        next = page.last().filter(|_| !is_last).map(|last| last.key.clone());
-        for stored in page {
-            if scope.allows(|key| stored.value.item.tag(key)) {
-                sums.add_line(stored.value, reading);
+    let mut account = String::new();
+    if let Some(name) = scope.project().filter(|_| ledger != Ledger::S3) {
+        let terms = store.get::<Terms>(&format!("{TERMS}{name}")).await?.map(|stored| stored.value);
+        account = Item::account_of(name, &terms.unwrap_or_default().id);
+    }
+    let is_visible = |item: &Item| match ledger {
+        Ledger::S3 => request.s3_users.is_none_or(|users| users.contains(&item.user_id)),
+        _ => scope.allows(|key| item.tag(key)) && (account.is_empty() || item.account == account),
+    };
+    for source in [ledger].into_iter().chain((grouping == Grouping::Project).then_some(Ledger::Projects)) {
+        let reading = if source == ledger { reading } else { source.head(&store).await?.0.seconds(month) };
+        // Release 0.5.0 kept the lines of its projects among the others.
+        let own = if account.is_empty() || account.ends_with('@') { String::new() } else { format!("{account}/") };
+        for_each_line(&store, &format!("{}{own}", source.lines_prefix(month)), |line| {
+            if is_visible(&line.item) && (grouping != Grouping::Project || line.item.tag(PROJECT_TAG).is_some()) {
+                sums.add_line(line, reading);
             }
-        }
+        })
+        .await?;
     }
     if ledger == Ledger::S3 {
-        for stored in store.list::<Traffic>(&traffic::prefix(month)).await? {
-            sums.add_traffic(stored.value);
-        }
+        let all = store.list::<Traffic>(&traffic::prefix(month)).await?.into_iter().map(|stored| stored.value);
+        all.filter(|traffic| is_visible(&traffic.item)).for_each(|traffic| sums.add_traffic(traffic));
     }
     // Read again, because the month may have begun to expire meanwhile.
     let kept_from = ledger.head(&store).await?.0.kept_from;
@@ -228,6 +265,22 @@ pub async fn report(handle: &Handle, scope: &Scope, request: UsageRequest<'_>) -
         grouping,
         has_tag: request.tag.is_some(),
     })
+}
+
+/// Passes the lines with this prefix on, a page at a time.
+pub async fn for_each_line(store: &Store, prefix: &str, mut take: impl FnMut(Line)) -> Result<()> {
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let (page, is_last) = store.page::<Line>(prefix, &after, PAGE_SIZE).await?;
+        next = page.last().filter(|_| !is_last).map(|last| last.key.clone());
+        for Stored { value: mut line, .. } in page {
+            if let Some(name) = line.item.tag(PROJECT_TAG).filter(|_| line.item.account.is_empty()) {
+                line.item.account = Item::account_of(name, "");
+            }
+            take(line);
+        }
+    }
+    Ok(())
 }
 
 /// When a ledger got its last sample, if ever.

@@ -29,6 +29,12 @@ const fn column(field: &'static str, title: &'static str, cell: fn(&UsageRow) ->
 const IDENTITY: &[Column] =
     &[column("name", "NAME", |row| Cell::Text(&row.name)), column("id", "ID", |row| Cell::Text(&row.id))];
 const TAG: Column = column("tag_value", "VALUE", |row| Cell::Text(&row.tag_value));
+const PROJECT: &[Column] = &[
+    column("project", "PROJECT", |row| Cell::Text(&row.project)),
+    column("project_id", "ID", |row| Cell::Text(&row.project_id)),
+    column("kind", "KIND", |row| Cell::Text(&row.kind)),
+];
+const TEMPLATE: Column = column("template", "TEMPLATE", |row| Cell::Text(&row.template));
 const STORED: Column = column("stored_byte_hours", "STORED", |row| Cell::ByteHours(row.stored_byte_hours));
 const OF_VOLUMES: &[Column] = &[
     column("tier", "TIER", |row| Cell::Count(row.tier.unwrap_or_default().into())),
@@ -62,6 +68,10 @@ impl<'a> Sheet<'a> {
         if matches!(usage.grouping, Grouping::Volume | Grouping::Bucket) {
             columns.extend_from_slice(IDENTITY);
         }
+        if usage.grouping == Grouping::Project {
+            columns.extend_from_slice(PROJECT);
+        }
+        columns.extend(matches!(usage.grouping, Grouping::Project | Grouping::Template).then_some(TEMPLATE));
         columns.extend(usage.has_tag.then_some(TAG));
         columns.extend_from_slice(if usage.grouping.ledger() == Ledger::S3 { OF_S3 } else { OF_VOLUMES });
         Self { usage, columns }

@@ -3,13 +3,22 @@
 use super::{Item, Ledger, Sample, Source};
 use crate::access::Scope;
 use crate::qos::{FAST_REPLICAS, FAST_TIER, Qos};
-use crate::{Local, Result, trash, usage, volumes};
-use cairn_types::VolumeId;
+use crate::usage::{self, COUNTS_IN_FLIGHT_MAX, Counter};
+use crate::{Local, Result, plans, trash, volumes};
+use cairn_env_real::clock::monotonic;
+use cairn_types::{Duration, Instant, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::ask;
-use cairn_wire::mds::catalog::VolumeDetails;
+use cairn_wire::mds::projects::PROJECT_TAG;
+use futures::StreamExt;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// For each [`VOLUMES_PER_BUDGET`], a sample begins counts for this long. The next one goes on from there.
+const BUDGET: Duration = Duration::from_secs(5);
+const VOLUMES_PER_BUDGET: usize = 10_000;
+/// A count waits for chunk servers that are down.
+const COUNT_TIME_MAX: Duration = Duration::from_secs(120);
 /// Small, so that a page does not hold up the metadata leader.
 const PAGE_SIZE: u32 = 512;
 
@@ -22,10 +31,26 @@ struct Walk<'a> {
     sample: &'a mut Sample,
     names_before_trash: BTreeMap<VolumeId, String>,
     seen: BTreeSet<VolumeId>,
+    accounts: BTreeMap<String, String>,
+    counter: Counter,
+    deadline: Instant,
+    is_cut_short: bool,
+    last_counted: String,
 }
 
 async fn observe(local: &Local, sample: &mut Sample) -> Result<()> {
-    let mut walk = Walk { local, sample, names_before_trash: BTreeMap::new(), seen: BTreeSet::new() };
+    let budgets = sample.memory.sizes.len().div_ceil(VOLUMES_PER_BUDGET).max(1) as u32;
+    let mut walk = Walk {
+        local,
+        names_before_trash: BTreeMap::new(),
+        seen: BTreeSet::new(),
+        accounts: plans::accounts(&local.cluster).await?,
+        counter: Counter { payers: RefCell::new(std::mem::take(&mut sample.memory.payers)) },
+        deadline: monotonic() + BUDGET * budgets,
+        is_cut_short: false,
+        last_counted: sample.memory.cursor.clone(),
+        sample,
+    };
     for entry in trash::list(local, &Scope::ALL).await? {
         walk.names_before_trash.insert(entry.info.volume, entry.name().to_owned());
     }
@@ -44,7 +69,12 @@ async fn observe(local: &Local, sample: &mut Sample) -> Result<()> {
             found => missed.push(found?),
         }
     }
-    walk.add(missed).await
+    walk.add(missed).await?;
+    let memory = &mut walk.sample.memory;
+    memory.cursor = if walk.is_cut_short { walk.last_counted } else { String::new() };
+    memory.payers = walk.counter.payers.take();
+    memory.payers.retain(|_, payer| walk.seen.contains(payer));
+    Ok(())
 }
 
 impl Walk<'_> {
@@ -52,14 +82,21 @@ impl Walk<'_> {
     async fn add(&mut self, mut page: Vec<VolumeInfo>) -> Result<()> {
         page.retain(|info| !volumes::is_internal(&info.name) && self.seen.insert(info.volume));
         let described = usage::with_details(&self.local.cluster, &page).await?;
-        for (info, (mut details, used)) in page.into_iter().zip(described) {
+        let counted = self.count(page.iter().zip(described.iter().map(|(_, at_most)| *at_most))).await;
+        for (info, (mut details, at_most)) in page.into_iter().zip(described) {
             let qos = Qos::take(&mut details.tags);
-            let sizes = [info.size, used, raw_size(&info, &details, used)];
+            let [_, last, last_raw] =
+                self.sample.memory.sizes.get(&info.volume.0.to_string()).copied().unwrap_or_default();
+            let uncounted = if at_most == 0 { [0, 0] } else { [last, last_raw] };
+            let [used, raw] = counted.get(&info.volume).copied().unwrap_or(uncounted);
+            let sizes = [info.size, used, raw];
             let replicated = used.saturating_sub(details.sealed_size);
             let fast =
                 fast_share(info.size, replicated, qos.get(FAST_REPLICAS).unwrap_or(0), info.redundancy.replicas());
             let item = Item {
                 id: info.volume.0.to_string(),
+                account: details.tags.get(PROJECT_TAG).map(|name| self.account(name)).unwrap_or_default(),
+                template: details.template,
                 tags: details.tags.into_iter().collect(),
                 tier: Some(info.tier),
                 in_trash: trash::contains(&info),
@@ -73,15 +110,30 @@ impl Walk<'_> {
         }
         Ok(())
     }
-}
 
-/// The used bytes with their replicas or parity.
-fn raw_size(info: &VolumeInfo, details: &VolumeDetails, used: u64) -> u64 {
-    let replicas = u64::from(info.redundancy.replicas());
-    let Some(encoding) = details.encoding else { return used.saturating_mul(replicas) };
-    let sealed = details.sealed_size.min(used);
-    let encoded = sealed.saturating_mul(encoding.shards() as u64) / u64::from(encoding.data).max(1);
-    (used - sealed).saturating_mul(replicas).saturating_add(encoded)
+    fn account(&self, project: &str) -> String {
+        self.accounts.get(project).cloned().unwrap_or_else(|| Item::account_of(project, ""))
+    }
+
+    /// Counts those whose turn it is, while the budget lasts.
+    async fn count(&mut self, page: impl Iterator<Item = (&VolumeInfo, u64)>) -> BTreeMap<VolumeId, [u64; 2]> {
+        let cluster = &self.local.cluster;
+        let due = page.filter(|(info, at_most)| *at_most > 0 && info.name > self.sample.memory.cursor);
+        let is_cut_short = Cell::new(self.is_cut_short);
+        let in_time = due.take_while(|_| {
+            is_cut_short.set(monotonic() >= self.deadline);
+            !is_cut_short.get()
+        });
+        let count = async |(info, _): (&VolumeInfo, u64)| {
+            let bytes = cluster.within(COUNT_TIME_MAX, self.counter.count(cluster, info)).await;
+            (info.name.clone(), bytes.and_then(Result::ok).map(|bytes| (info.volume, bytes)))
+        };
+        let (names, counted): (Vec<_>, Vec<_>) =
+            futures::stream::iter(in_time).map(count).buffered(COUNTS_IN_FLIGHT_MAX).unzip().await;
+        self.is_cut_short = is_cut_short.get();
+        self.last_counted = names.into_iter().fold(std::mem::take(&mut self.last_counted), String::max);
+        counted.into_iter().flatten().collect()
+    }
 }
 
 /// The part of a hybrid volume's sizes that its fast tier bills, so that the rows of both tiers add up to the volume.

@@ -43,6 +43,8 @@ pub struct Held {
     pub current: u64,
     /// It does not: they belong to its snapshots, or wait for a merge.
     pub past: u64,
+    /// Both, without replicas and parity.
+    pub data: u64,
 }
 
 impl Cluster {
@@ -86,6 +88,7 @@ impl Cluster {
                 };
                 let shown = blocks::bytes_in(&blocks::without(footprint.data.clone(), &hidden));
                 let current = if position < read_count { shown } else { 0 };
+                held.data += blocks::bytes_in(&footprint.data);
                 held.current += raw(current);
                 held.past += raw(blocks::bytes_in(&footprint.data) - current);
                 hidden.extend(footprint.touched());

@@ -26,6 +26,8 @@ pub const PAGE_SIZE: u32 = 1024;
 pub enum Ledger {
     Volumes,
     S3,
+    /// The files, objects and backups of each project.
+    Projects,
 }
 
 impl Ledger {
@@ -33,6 +35,7 @@ impl Ledger {
         match self {
             Self::Volumes => "volumes",
             Self::S3 => "s3",
+            Self::Projects => "projects",
         }
     }
 
@@ -147,18 +150,35 @@ pub struct Item {
     pub user_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
+    /// The project as [`Item::account_of`] names it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub account: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
 }
 
 impl Item {
-    /// The end of its key. Names are not part of it, so a renamed item keeps its line.
+    /// Tells a project from a later one of the same name.
+    pub fn account_of(project: &str, id: &str) -> String {
+        format!("{project}@{id}")
+    }
+
+    pub fn project(&self) -> Option<&str> {
+        Some(self.account.split_once('@')?.0)
+    }
+
+    /// The end of its key. Names are not part of it, so a renamed item keeps its line. The lines of one project follow
+    /// each other.
     pub fn key(&self) -> String {
         let mut hash = Sha256::new();
         hash.update([self.tier.unwrap_or(u8::MAX), self.in_trash.into()]);
-        for text in self.tags.iter().flat_map(|(key, value)| [key, value]).chain([&self.user_id]) {
+        for text in self.tags.iter().flat_map(|(key, value)| [key, value]).chain([&self.user_id]).chain(&self.template)
+        {
             hash.update(text);
             hash.update([0]);
         }
-        format!("{}/{}", self.id, hex::encode(&hash.finalize()[..8]))
+        let key = format!("{}/{}", self.id, hex::encode(&hash.finalize()[..8]));
+        if self.account.is_empty() { key } else { format!("{}/{key}", self.account) }
     }
 
     pub fn tag(&self, key: &str) -> Option<&str> {

@@ -9,4 +9,4 @@ pub mod traffic;
 
 pub use ledger::{Item, Ledger, Sizes};
 pub use month::Month;
-pub use sampler::{Sample, Sampler, Source};
+pub use sampler::{Memory, Sample, Sampler, Source};

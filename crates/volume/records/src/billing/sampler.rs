@@ -6,7 +6,7 @@ use cairn_env_real::runtime;
 use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store};
-use cairn_types::Timestamp;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use futures::future::LocalBoxFuture;
@@ -33,8 +33,25 @@ pub struct Source {
     pub observe: for<'a> fn(&'a Local, &'a mut Sample) -> LocalBoxFuture<'a, Result<()>>,
 }
 
-/// The fingerprints of the lines that accrue, by the ends of their keys.
-type OpenLines = BTreeMap<String, u64>;
+/// The fingerprints and the sizes of the lines that accrue, by the ends of their keys.
+type OpenLines = BTreeMap<String, (u64, Sizes)>;
+
+fn id_in(key: &str) -> Option<&str> {
+    key.rsplit('/').nth(1)
+}
+
+/// What a source keeps between its samples, because it cannot count everything each time.
+#[derive(Default)]
+pub struct Memory {
+    /// The samples that this process has taken.
+    pub samples: u64,
+    /// The sizes that each id had in the last sample, also in one of another process.
+    pub sizes: BTreeMap<String, Sizes>,
+    /// The name of the item that was counted last.
+    pub cursor: String,
+    /// The volume that pays for each layer of a deleted origin.
+    pub payers: BTreeMap<VolumeId, VolumeId>,
+}
 
 fn fingerprint(item: &Item, sizes: Sizes) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -54,12 +71,13 @@ pub struct Sample {
     unseen: OpenLines,
     seen: OpenLines,
     changes: Vec<Change>,
+    pub memory: Memory,
 }
 
 impl Sample {
     pub fn add(&mut self, item: Item, sizes: Sizes) {
         let key = item.key();
-        let current = fingerprint(&item, sizes);
+        let current = (fingerprint(&item, sizes), sizes);
         self.seen.insert(key.clone(), current);
         if self.unseen.remove(&key) != Some(current) {
             self.changes.push(Change { key, state: Some((item, sizes)) });
@@ -68,7 +86,7 @@ impl Sample {
 
     /// The ids of the items that the last sample had, and this one lacks so far.
     pub fn unseen_ids(&self) -> Vec<String> {
-        self.unseen.keys().filter_map(|key| Some(key.split_once('/')?.0.to_owned())).collect()
+        self.unseen.keys().filter_map(|key| id_in(key).map(str::to_owned)).collect()
     }
 }
 
@@ -78,6 +96,7 @@ pub struct Sampler {
     local: Local,
     store: Store,
     open: OpenLines,
+    memory: Memory,
     /// The month and the revision of the head for which `open` holds.
     cached_for: Option<(Month, u64)>,
 }
@@ -110,7 +129,14 @@ impl Source {
 impl Sampler {
     pub fn new(source: Source, local: &Local) -> Self {
         let store = Handle::attach(&local.client, &local.cluster).store();
-        Self { source, local: local.clone(), store, open: OpenLines::new(), cached_for: None }
+        Self {
+            source,
+            local: local.clone(),
+            store,
+            open: OpenLines::new(),
+            memory: Memory::default(),
+            cached_for: None,
+        }
     }
 
     async fn sample_and_expire(&mut self) -> Result<()> {
@@ -138,7 +164,11 @@ impl Sampler {
         if self.cached_for.take() != Some((month, revision)) {
             self.load(month).await?;
         }
-        let mut sample = Sample { unseen: std::mem::take(&mut self.open), ..Sample::default() };
+        if self.memory.samples == 0 {
+            self.remember_sizes();
+        }
+        let memory = std::mem::take(&mut self.memory);
+        let mut sample = Sample { unseen: std::mem::take(&mut self.open), memory, ..Sample::default() };
         (self.source.observe)(&self.local, &mut sample).await?;
         // Lines end before others begin, so that an interruption never leaves an item with two.
         let ended = sample.unseen.into_keys().map(|key| Change { key, state: None });
@@ -149,8 +179,18 @@ impl Sampler {
             revision = self.commit(batch, &head, revision).await?;
         }
         self.open = sample.seen;
+        self.memory = Memory { samples: sample.memory.samples + 1, ..sample.memory };
+        self.remember_sizes();
         self.cached_for = Some((month, revision));
         Ok(changes.len())
+    }
+
+    fn remember_sizes(&mut self) {
+        self.memory.sizes.clear();
+        for (id, (_, sizes)) in self.open.iter().filter_map(|(key, line)| Some((id_in(key)?, line))) {
+            let sum = self.memory.sizes.entry(id.to_owned()).or_default();
+            *sum = std::array::from_fn(|index| sum[index].saturating_add(sizes[index]));
+        }
     }
 
     async fn load(&mut self, month: Month) -> Result<()> {
@@ -161,7 +201,8 @@ impl Sampler {
             let (page, is_last) = self.store.page::<Line>(&prefix, &after, PAGE_SIZE).await?;
             for stored in page {
                 if let Some(sizes) = stored.value.sizes {
-                    self.open.insert(stored.key[prefix.len()..].to_owned(), fingerprint(&stored.value.item, sizes));
+                    let line = (fingerprint(&stored.value.item, sizes), sizes);
+                    self.open.insert(stored.key[prefix.len()..].to_owned(), line);
                 }
                 after = stored.key;
             }

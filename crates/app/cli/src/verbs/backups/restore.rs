@@ -90,6 +90,9 @@ pub struct RestoreArgs {
     /// Replaces the file of --path, or the objects of --key or --prefix, if they exist.
     #[arg(long)]
     overwrite: bool,
+    /// The project that the volumes join. Default: the one that each was in, if that still exists.
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -116,6 +119,7 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         prefix: args.prefix.clone(),
         owner: args.owner.clone(),
         overwrite: args.overwrite,
+        project: args.project.clone(),
     };
     let mut is_connected = false;
     let outcome = context.with_local(async |local| {

@@ -101,6 +101,7 @@ fn troubled() -> View {
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
     View {
+        projects: Vec::new(),
         audit: Audit { found: vec![(UnsafeSetting::NVME, vec!["a b".into()])], ..Audit::default() },
         repair_warning: Some("why".into()),
         stat,

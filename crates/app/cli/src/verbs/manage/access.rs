@@ -7,9 +7,9 @@ use crate::table::print_table;
 use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::Result;
-use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
+use cairn_admin::access::{Role, Scope};
 use cairn_command::facts::{Destroys, Facts};
 pub(crate) use cairn_command::operations::with_store;
 use cairn_service::{Batch, Store};
@@ -31,6 +31,9 @@ pub enum UserCommand {
         /// viewer, operator or admin.
         #[arg(long)]
         role: Role,
+        /// Limits the user to this project.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
         /// Reads the password from the first line of this file.
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
@@ -81,6 +84,9 @@ pub enum TokenCommand {
         /// Limits it to the volumes with this tag.
         #[arg(long, value_name = "KEY=VALUE", value_parser = cairn_command::lists::tag)]
         tag: Option<String>,
+        /// Limits it to this project, whose keys and templates it may use unless it is given others.
+        #[arg(long, value_name = "NAME", conflicts_with = "tag")]
+        project: Option<String>,
         /// What it may use.
         #[command(flatten)]
         given: Given,
@@ -155,9 +161,11 @@ fn read_password(file: Option<&Path>) -> Result<String> {
 /// Runs a `user` command.
 pub fn user(context: &Context, command: &UserCommand) -> Result<Report> {
     let user = match command {
-        UserCommand::Create { name, role, password_file } => {
+        UserCommand::Create { name, role, project, password_file } => {
             let password = read_password(password_file.as_deref())?;
-            with_store(context, async |store| users::create(store, Batch::new(), name, *role, &password).await)?
+            with_store(context, async |store| {
+                users::create(store, Batch::new(), name, *role, project.clone(), &password).await
+            })?
         }
         UserCommand::Set { name, role, password, password_file } => {
             let password = (*password || password_file.is_some()).then(|| read_password(password_file.as_deref()));
@@ -186,13 +194,16 @@ pub fn user(context: &Context, command: &UserCommand) -> Result<Report> {
 /// Runs a `token` command.
 pub fn token(context: &Context, command: &TokenCommand) -> Result<Report> {
     match command {
-        TokenCommand::Create { name, role, tag, given, user, expires_in } => {
+        TokenCommand::Create { name, role, tag, project, given, user, expires_in } => {
             let TokenUpdate { keys, templates } = given.checked(context)?;
             let keys = keys.unwrap_or_default();
             let templates = templates.unwrap_or_default();
             let name = name.clone();
             let user = user.clone();
-            let tag = tag.clone();
+            let tag = project.as_deref().map_or_else(|| tag.clone(), |name| Scope::of_project(name).tag());
+            if let Some(name) = project {
+                context.with_cluster(async |_, cluster| Ok(cairn_admin::projects::find(cluster, name).await?))?;
+            }
             let new = NewToken { name, role: *role, user, tag, keys, templates, expires_in_seconds: *expires_in };
             let created = with_store(context, async |store| tokens::create(store, Batch::new(), new).await)?;
             Ok(Report::new(created, |created| println!("{}", created.token)))
@@ -237,8 +248,10 @@ async fn id_of(store: &Store, word: &str) -> cairn_admin::Result<String> {
 }
 
 fn print_users(users: &[User]) {
-    let row =
-        |user: &User| [user.name.clone(), user.role.to_string(), format_time(Timestamp::from_nanos(user.created_ns))];
+    let row = |User { name, role, project, created_ns }: &User| {
+        let role = project.as_ref().map_or_else(|| role.to_string(), |project| format!("{role} of {project}"));
+        [name.clone(), role, format_time(Timestamp::from_nanos(*created_ns))]
+    };
     print_table(["NAME", "ROLE", "CREATED"], users.iter().map(row));
 }
 

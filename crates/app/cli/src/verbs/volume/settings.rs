@@ -6,6 +6,7 @@ use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
 use cairn_command::lists;
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::qos::{FAST_TIER, KEYS, Qos, Unit, unit_of};
 use cairn_wire::mds::stripes::Encoding;
 use clap::Args;
@@ -46,6 +47,9 @@ pub struct NewVolumeArgs {
     /// Tag of the volume; may be repeated.
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
     tag: Vec<String>,
+    /// Project that the volume joins, whose default template and key it gets.
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
 }
 
 impl NewVolumeArgs {
@@ -71,7 +75,9 @@ impl NewVolumeArgs {
         for word in &self.qos {
             qos = qos_setting(word).expect("the flag's parser has checked it").or(qos);
         }
-        Ok(VolumeChange { template: self.template.clone(), settings, tags: tags.chain(qos.to_tags()).collect() })
+        let project = self.project.clone().map(|name| (PROJECT_TAG.to_owned(), Some(name)));
+        let tags = tags.chain(qos.to_tags()).chain(project).collect();
+        Ok(VolumeChange { template: self.template.clone(), settings, tags })
     }
 }
 

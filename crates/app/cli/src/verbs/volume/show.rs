@@ -184,10 +184,25 @@ pub(super) async fn bad_health(local: &Local, volume: VolumeId) -> Result<Option
 }
 
 /// The volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
-pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<Report> {
+pub(super) async fn list(
+    context: &Context,
+    local: &Local,
+    tags: &[String],
+    project: Option<&str>,
+    all: bool,
+    health: bool,
+) -> Result<Report> {
     let cluster = &local.cluster;
     let cluster_id = local.client.cluster().unwrap_or_default();
-    let volumes = cairn_admin::volumes::infos(cluster).await?;
+    let volumes = match project {
+        None => cairn_admin::volumes::infos(cluster).await?,
+        Some(name) => {
+            let mut members = cairn_admin::projects::members(cluster, name).await?;
+            members.retain(cairn_admin::volumes::is_listed);
+            members.sort_by(|one, other| one.name.cmp(&other.name));
+            members
+        }
+    };
     let details = with_details(cluster, &volumes).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
     let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));

@@ -182,5 +182,8 @@ pub mod projects {
             MdsReply::Project(ProjectReply::Dependents(all)) => all
         }
         Lagging { key: HostKey } -> Vec<CsId> { MdsReply::Project(ProjectReply::Lagging(servers)) => servers }
+        Describe { name: String } -> (Project, ProjectUsage, Vec<VolumeId>) {
+            MdsReply::Project(ProjectReply::Described(described)) => *described
+        }
     }
 }

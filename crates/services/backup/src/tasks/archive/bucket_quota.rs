@@ -34,7 +34,11 @@ impl BucketQuota {
         }
         let before = self.added.get();
         self.added.set([before, more].into_iter().sum());
-        if self.headroom.admits(before, more) && objects.catalog().admits(bucket, more).await? {
+        if self.headroom.admits(before, more)
+            && let Some(admission) = objects.catalog().admit(bucket, "", more).await?
+        {
+            // `added` counts it.
+            admission.cancel();
             return Ok(());
         }
         Err(Error::refused(format!(

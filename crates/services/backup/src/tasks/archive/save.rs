@@ -55,7 +55,7 @@ impl Origin {
         }
     }
 
-    fn snapshot(&self) -> Option<&SnapshotRecord> {
+    pub(crate) fn snapshot(&self) -> Option<&SnapshotRecord> {
         if let Self::Directory { snapshot, .. } = self { Some(snapshot) } else { None }
     }
 

@@ -1,0 +1,119 @@
+//! The plan of a project: its terms, its defaults, and the limits of its tokens. Design: `docs/design/projects.md`.
+
+use crate::access::Scope;
+use crate::billing::Item;
+use crate::projects::{self, Right};
+use crate::{Error, Local, Result, table, templates};
+use cairn_export::Cluster;
+use cairn_macros::boxed;
+use cairn_types::VolumeId;
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::catalog::{VolumeChange, VolumeDetails};
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::plans::{self, Present, SELECTING, STORED, TERMS};
+pub use cairn_wire::mds::plans::{Stored, Terms};
+use cairn_wire::mds::projects::{PROJECT_TAG, Project};
+use std::collections::BTreeMap;
+
+pub fn terms_key(project: &str) -> String {
+    format!("{TERMS}{project}")
+}
+
+pub fn stored_key(project: &str) -> String {
+    format!("{STORED}{project}")
+}
+
+#[boxed]
+pub async fn terms(cluster: &Cluster, project: &str) -> Result<Terms> {
+    match table::get(cluster, terms_key(project)).await {
+        // A leader of release 0.5.0 tells a client host nothing, and holds it to no plan.
+        Err(Error::Service(error)) if matches!(error.mds(), Some(MdsError::Refused(_))) => Ok(Terms::default()),
+        found => Ok(found?.unwrap_or_default()),
+    }
+}
+
+/// The names under which the projects with terms are billed.
+pub(crate) async fn accounts(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
+    let account = |(key, terms): (String, Terms)| {
+        let name = &key[TERMS.len()..];
+        (name.to_owned(), Item::account_of(name, &terms.id))
+    };
+    Ok(table::list(cluster, TERMS).await?.into_iter().map(account).collect())
+}
+
+fn named_project(change: &VolumeChange) -> Option<String> {
+    change.tags.iter().rfind(|(key, _)| key == PROJECT_TAG)?.1.clone()
+}
+
+/// The project that a new volume joins by its tag, if that has a plan.
+async fn binding(cluster: &Cluster, name: Option<String>) -> Result<Option<Project>> {
+    let Some(name) = name else { return Ok(None) };
+    let project = projects::find(cluster, &name).await?.0;
+    Ok((!terms(cluster, &name).await?.own_settings).then_some(project))
+}
+
+/// Gives a new volume the default template of its project, and returns the default key.
+#[boxed]
+pub(crate) async fn apply_defaults(local: &Local, change: &mut VolumeChange) -> Result<Option<KeyId>> {
+    let mut name = named_project(change);
+    if name.is_none() {
+        name = projects::own(local, Right::Manage).await?.filter(|all| all.len() == 1).and_then(|mut all| all.pop());
+    }
+    let Some(Project { templates, keys, .. }) = binding(&local.cluster, name).await? else { return Ok(None) };
+    change.template = change.template.take().or(templates.into_iter().next());
+    Ok(keys.first().copied())
+}
+
+/// A clone in a project keeps the template of its origin if the project lists that, and otherwise gets the default.
+#[boxed]
+pub(crate) async fn apply_to_clone(cluster: &Cluster, origin: VolumeId, change: &mut VolumeChange) -> Result<()> {
+    let name = named_project(change).filter(|_| change.template.is_none());
+    let Some(Project { templates, .. }) = binding(cluster, name).await? else { return Ok(()) };
+    let theirs = cluster.details(&[origin]).await?.remove(0).template;
+    change.template = theirs.filter(|name| templates.contains(name)).or(templates.into_iter().next());
+    Ok(())
+}
+
+/// Holds a limited caller to its plan. A new volume, which is `None`, gets the first template of the caller.
+#[boxed]
+pub async fn admit(
+    cluster: &Cluster,
+    scope: &Scope,
+    volume: Option<VolumeId>,
+    change: &mut VolumeChange,
+) -> Result<()> {
+    if volume.is_none() {
+        check_room(cluster, scope).await?;
+    }
+    let is_free = match scope.project() {
+        Some(name) => terms(cluster, name).await?.own_settings,
+        None => !scope.is_limited(),
+    };
+    if is_free {
+        return Ok(());
+    }
+    let details = match volume {
+        Some(volume) => cluster.details(&[volume]).await?.remove(0),
+        None => {
+            change.template = change.template.take().or_else(|| scope.default_template().map(str::to_owned));
+            VolumeDetails { tags: scope.pair().cloned().into_iter().collect(), ..VolumeDetails::default() }
+        }
+    };
+    let mut present = Present { limits: details.limits, tags: details.tags, ..Present::default() };
+    if let Some(name) = &change.template {
+        present.template = templates::get(cluster, name).await?.settings;
+    }
+    for prefix in SELECTING.into_iter().filter(|_| plans::has_free_tags(change)) {
+        let records = table::all(cluster, prefix).await?;
+        present.selectors.extend(records.iter().flat_map(|entry| plans::selectors(&entry.value)));
+    }
+    plans::check(change, &present).map_err(Error::Forbidden)
+}
+
+/// Refuses a caller whose project stores all of its quota.
+#[boxed]
+pub async fn check_room(cluster: &Cluster, scope: &Scope) -> Result<()> {
+    let Some(name) = scope.project() else { return Ok(()) };
+    let stored = table::get::<Stored>(cluster, stored_key(name)).await?.unwrap_or_default();
+    stored.refusal(name, stored.quota).map_or(Ok(()), |why| Err(MdsError::NoSpace(why).into()))
+}
