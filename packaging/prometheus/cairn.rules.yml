@@ -273,6 +273,12 @@ groups:
         annotations:
           summary: "90% of the capacity quota is used."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # project-quota
+      - alert: CairnProjectQuota
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="project-quota"})
+        annotations:
+          summary: "A project uses 90% of its quota."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # repair-stuck
       - alert: CairnRepairStuck
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="repair-stuck"})

@@ -680,6 +680,24 @@ tests:
             exp_annotations:
               summary: "90% of the capacity quota is used."
               command: "cairn -c bad explain quota-reached"
+  - name: CairnProjectQuota
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="project-quota",rule="project-quota",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="project-quota",rule="project-quota",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnProjectQuota, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnProjectQuota
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "project-quota"}
+            exp_annotations:
+              summary: "A project uses 90% of its quota."
+              command: "cairn -c bad explain project-quota"
   - name: CairnRepairStuck
     interval: 1m
     input_series:
