@@ -545,6 +545,7 @@ impl Catalog {
     pub async fn create_bucket(&self, bucket: Bucket) -> Result<Option<Arc<Bucket>>, Error> {
         // So a backup of the metadata that has the bucket also has the key of its objects.
         self.root_key().await?;
+        let bucket = self.with_project_key(bucket).await?;
         let bucket = &Bucket { id: random_u64(), epoch: 1, created_ms: crate::now_ms(), ..bucket };
         let plan = move |view: Arc<View>| async move {
             if let Some(existing) = view.bucket(&bucket.name).await? {

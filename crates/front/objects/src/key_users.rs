@@ -7,10 +7,12 @@ use crate::listing::{After, Entry, Kind, Listing};
 use crate::model::Which;
 use crate::{Error, Objects};
 use cairn_admin::keys::{EncryptionKey, WrappedKey, are_buckets_known, buckets_of};
+use cairn_admin::plans::{self, Terms};
 use cairn_export::keys::{KeyReference, S3_KEY, root_key};
 use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
 use cairn_service::Batch;
 use cairn_stdx::ColdSort;
+use cairn_wire::mds::ask;
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -35,6 +37,24 @@ fn defaults_to(bucket: &Bucket, name: &str, id: &str) -> bool {
 }
 
 impl Catalog {
+    /// A new bucket in a project with a plan has the project's first key as its default encryption.
+    pub(crate) async fn with_project_key(&self, mut bucket: Bucket) -> Result<Bucket, cairn_service::Error> {
+        let owner = self.refresh().await?.user(&bucket.owner).await?;
+        let Some(name) = owner.and_then(|user| user.project.clone()) else { return Ok(bucket) };
+        let terms = self.handle().store().get::<Terms>(&plans::terms_key(&name)).await?;
+        if terms.is_some_and(|terms| !terms.value.own_settings)
+            && let Some(key) = self.handle().ask(ask::projects::Describe { name }).await?.0.keys.first()
+        {
+            let document = format!(
+                "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
+                 <KMSMasterKeyID>{key}</KMSMasterKeyID><SSEAlgorithm>aws:kms</SSEAlgorithm>\
+                 </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>"
+            );
+            bucket.documents.entry("encryption".to_owned()).or_insert(document);
+        }
+        Ok(bucket)
+    }
+
     /// The id of the master key that encrypts all volumes of the store.
     pub async fn store_key(&self) -> Result<Option<String>, cairn_service::Error> {
         Ok(self.handle().store().get::<Reference>(S3_KEY).await?.map(|stored| stored.value.0.id))
