@@ -18,7 +18,7 @@ const USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// After this many seconds, a finished write is part of the usage that was read.
 const LAG_SECONDS: u64 = 4;
 const PAUSE: Duration = Duration::from_millis(250);
-/// What restic may write to a full bucket within [`GRACE_SECONDS`], so that it can delete.
+/// What restic may write to the full buckets of one user within [`GRACE_SECONDS`], so that it can delete.
 const GRACE_BYTES: u64 = 32 << 20;
 const GRACE_SECONDS: u64 = 3600;
 /// An object takes at least this much of the grace.
@@ -37,7 +37,8 @@ struct Recent {
     running: BTreeMap<u64, Usage>,
     /// By the second since `start` in which they have ended.
     ended: BTreeMap<u64, BTreeMap<u64, Usage>>,
-    grace: BTreeMap<u64, (u64, u64)>,
+    /// By owner, when it began and what was used of it.
+    grace: BTreeMap<String, (u64, u64)>,
 }
 
 impl Default for Recent {
@@ -61,9 +62,9 @@ impl Recent {
         self.ended.values().chain([&self.running]).map(|sums| sum(sums, buckets)).sum()
     }
 
-    fn take_grace(&mut self, bucket: u64, bytes: u64, now: u64) -> bool {
+    fn take_grace(&mut self, owner: &str, bytes: u64, now: u64) -> bool {
         self.grace.retain(|_, (since, _)| now < *since + GRACE_SECONDS);
-        let (_, used) = self.grace.entry(bucket).or_insert((now, 0));
+        let (_, used) = self.grace.entry(owner.to_owned()).or_insert((now, 0));
         let after = used.saturating_add(bytes.max(GRACE_UNIT));
         if after <= GRACE_BYTES {
             *used = after;
@@ -142,7 +143,7 @@ impl Catalog {
                     add(&mut recent.running, bucket.id, more);
                     return Ok(admission(more));
                 }
-                if precedes_deletion(key) && recent.take_grace(bucket.id, more.bytes, now) {
+                if precedes_deletion(key) && recent.take_grace(&bucket.owner, more.bytes, now) {
                     return Ok(admission(Usage::default()));
                 }
             }
@@ -212,7 +213,11 @@ mod tests {
         assert!(precedes_deletion(&format!("locks/{name}")) && precedes_deletion(&format!("repo/index/{name}")));
         assert!(!precedes_deletion(&format!("data/0f/{name}")) && !precedes_deletion("locks/film.mkv"));
         let mut recent = Recent::default();
-        assert!(recent.take_grace(7, GRACE_BYTES, 0) && !recent.take_grace(7, 1, 0) && recent.take_grace(8, 1, 0));
-        assert!(recent.take_grace(7, 1, GRACE_SECONDS));
+        assert!(
+            recent.take_grace("ann", GRACE_BYTES, 0)
+                && !recent.take_grace("ann", 1, 0)
+                && recent.take_grace("bob", 1, 0)
+        );
+        assert!(recent.take_grace("ann", 1, GRACE_SECONDS));
     }
 }

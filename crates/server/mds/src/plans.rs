@@ -7,12 +7,14 @@ use cairn_meta::{HostView, Meta};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::ask::{self, Request};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
+use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::{ChainOf, LayerRequest};
 use cairn_wire::mds::plans::{self, Present, SELECTING, STORED, Stored, TERMS, Terms};
 use cairn_wire::mds::projects::{PROJECT_TAG, Project, Right};
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsRequest};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 
 type Verdict<T = ()> = Result<T, MdsError>;
 
@@ -21,6 +23,7 @@ pub(crate) fn applies_to(request: &MdsRequest) -> bool {
         request,
         MdsRequest::VolumeCreate { .. }
             | MdsRequest::AttributesSet { .. }
+            | MdsRequest::DirectorySnapshot(DirectorySnapshotRequest::SetRedundancy { .. })
             | MdsRequest::Catalog(CatalogRequest::Create { .. } | CatalogRequest::Change { .. })
             | MdsRequest::Layer(LayerRequest::ReceiveBegin { .. } | LayerRequest::CutBegin { .. })
     )
@@ -63,7 +66,8 @@ pub(crate) fn enforce(meta: &Meta, host: &HostView<'_>, request: &mut MdsRequest
         MdsRequest::Catalog(CatalogRequest::Change { volume, change }) => {
             plan(host.project_of(*volume)).map_or(Ok(()), |plan| plan.admit_change(*volume, change))
         }
-        MdsRequest::AttributesSet { inode, pairs } => {
+        MdsRequest::AttributesSet { inode, pairs }
+        | MdsRequest::DirectorySnapshot(DirectorySnapshotRequest::SetRedundancy { directory: inode, pairs, .. }) => {
             plan(host.project_of(VolumeId::of_inode(*inode))).map_or(Ok(()), |plan| plan.admit_attributes(pairs))
         }
         _ => Ok(()),
@@ -152,8 +156,9 @@ impl Plan<'_> {
     fn present(&self, change: &VolumeChange, details: VolumeDetails) -> Verdict<Present> {
         let mut present = Present { limits: details.limits, tags: details.tags, ..Present::default() };
         if let Some(name) = change.template.as_ref().filter(|name| self.project.templates.contains(name)) {
-            let found = query(self.meta, ask::catalog::Templates)?.into_iter().find(|(other, _)| other == name);
-            present.template = found.unwrap_or_default().1;
+            let all = BTreeMap::from_iter(query(self.meta, ask::catalog::Templates)?);
+            present.template = all.get(name).copied().unwrap_or_default();
+            present.former = details.template.and_then(|name| all.get(&name).copied()).unwrap_or_default();
         }
         for prefix in SELECTING.into_iter().filter(|_| plans::has_free_tags(change)) {
             let mut next = Some(String::new());

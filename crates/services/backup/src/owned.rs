@@ -16,15 +16,18 @@ use cairn_types::Timestamp;
 use cairn_wire::mds::projects::{PROJECT_TAG, Project};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use utoipa::ToSchema;
 
 /// The moments between which a volume, a directory or a bucket is known to have been the project's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Span {
     from_ns: Timestamp,
     until_ns: Timestamp,
+    /// The name of the S3 user who owned the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    owner: Option<String>,
 }
 
 impl Record for Span {}
@@ -32,7 +35,7 @@ impl Record for Span {}
 impl Span {
     /// A volume or a bucket brings its past into a project.
     pub(crate) fn until_now() -> Self {
-        Self { from_ns: Timestamp::EPOCH, until_ns: cairn_env_real::clock::wall() }
+        Self { from_ns: Timestamp::EPOCH, until_ns: cairn_env_real::clock::wall(), owner: None }
     }
 
     /// For a backup of the configuration, which would otherwise change with each backup of a project.
@@ -59,13 +62,17 @@ pub(crate) async fn note(local: &Local, all: &[(&str, Series)]) -> Result<()> {
     Ok(())
 }
 
+pub(crate) async fn note_bucket(local: &Local, project: &str, series: &Series, owner: Option<String>) -> Result<()> {
+    let span = Span { owner, ..Span::until_now() };
+    Ok(crate::store(local).commit(Batch::new().put(key(project, series), &span)).await.map(drop)?)
+}
+
 /// Records that a snapshot of this moment shows a project's files. Another project may have had that directory.
 pub(crate) async fn note_directory(local: &Local, project: &str, series: &Series, moment: Timestamp) -> Result<()> {
     let store = crate::store(local);
     let key = key(project, series);
-    let old = store.get::<Span>(&key).await?.map_or(Span { from_ns: moment, until_ns: moment }, |old| old.value);
-    let span = Span { from_ns: old.from_ns.min(moment), until_ns: old.until_ns.max(moment) };
-    Ok(store.commit(Batch::new().put(key, &span)).await.map(drop)?)
+    let from_ns = store.get::<Span>(&key).await?.map_or(moment, |old| old.value.from_ns.min(moment));
+    Ok(store.commit(Batch::new().put(key, &Span { from_ns, until_ns: moment, owner: None })).await.map(drop)?)
 }
 
 /// The project to which the volume of this backup returns.
@@ -97,7 +104,7 @@ pub struct OwnedBackup {
 pub struct Found {
     /// By target and series, oldest first.
     pub backups: Vec<OwnedBackup>,
-    /// Backups of directories above the project's. Only a search of everything finds them.
+    /// Other backups that may have its files: of a directory above its own, or from release 0.5.0. Only a search of everything finds them.
     pub containing: Vec<OwnedBackup>,
     /// The targets that could not be read, each with the reason.
     pub unreachable: Vec<String>,
@@ -120,7 +127,8 @@ impl Found {
 pub struct Owner {
     project: Project,
     predates_records: bool,
-    s3_users: Vec<String>,
+    /// Each S3 user of the cluster, with true for those of the project.
+    s3_users: BTreeMap<String, bool>,
     series: BTreeMap<Series, Span>,
     /// Its present volumes and buckets.
     present: Vec<Series>,
@@ -133,6 +141,7 @@ impl Owner {
         let predates_records = plans::terms(&local.cluster, name).await?.id.is_empty();
         let view = buckets(local).refresh().await?;
         let users = view.users().await?;
+        let s3_users = users.iter().map(|it| (it.name.clone(), it.project.as_deref() == Some(name))).collect();
         let users = Vec::from_iter(users.iter().filter(|user| user.project.as_deref() == Some(name)));
         let mut present = Vec::from_iter(volumes.iter().map(|volume| Series::own(local, volume.0)));
         for bucket in view.buckets().await?.iter().filter(|it| users.iter().any(|user| user.id == it.owner)) {
@@ -145,7 +154,6 @@ impl Owner {
             series.extend(named.map(|named| (named, stored.value)));
         }
         series.extend(present.iter().map(|it| (it.clone(), Span::until_now())));
-        let s3_users = users.iter().map(|user| user.name.clone()).collect();
         Ok(Self { project, predates_records, s3_users, series, present })
     }
 
@@ -154,30 +162,39 @@ impl Owner {
         note(local, &Vec::from_iter(self.present.iter().map(|it| (self.project.name.as_str(), it.clone())))).await
     }
 
-    /// The unfinished jobs that make, read or restore its backups.
-    pub async fn jobs(&self, local: &Local) -> Result<Vec<u64>> {
-        let labels = Vec::from_iter(self.series.keys().map(|series| series.label(local)));
-        let jobs = backup_jobs::queued(&crate::store(local)).await?.into_iter().map(|stored| stored.value);
-        Ok(jobs.filter(|job| job.kind != Kind::Prune && labels.contains(&job.series)).map(|job| job.id).collect())
+    /// The unfinished jobs that delete backups of its series, or else all others on what it has now.
+    pub async fn jobs(&self, local: &Local, are_deletions: bool) -> Result<Vec<u64>> {
+        let is_wanted = |it: &&Series| are_deletions || it.kind == SourceKind::Directory || self.present.contains(it);
+        let labels = BTreeSet::from_iter(self.series.keys().filter(is_wanted).map(|series| series.label(local)));
+        let mut jobs = backup_jobs::queued(&crate::store(local)).await?;
+        jobs.retain(|job| (job.value.kind == Kind::Prune) == are_deletions && labels.contains(&job.value.series));
+        Ok(jobs.iter().map(|job| job.value.id).collect())
+    }
+
+    fn covers(&self, series: &Series, moment: Timestamp) -> bool {
+        self.series.get(series).is_some_and(|span| (span.from_ns..=span.until_ns).contains(&moment))
     }
 
     fn owns(&self, manifest: &Manifest, is_own_cluster: bool) -> bool {
         let series = &manifest.id.series;
         let span = self.series.get(series);
-        let is_within = span.is_some_and(|span| (span.from_ns..=span.until_ns).contains(&manifest.point_in_time()));
+        let is_within = self.covers(series, manifest.point_in_time());
         let is_unrecorded = self.predates_records && is_own_cluster;
         match (series.kind, manifest.settings.tags.get(PROJECT_TAG)) {
             (SourceKind::Volume, Some(name)) => *name == self.project.name && (span.is_some() || is_unrecorded),
             (SourceKind::Volume, None) => is_within,
-            (SourceKind::Directory, _) => {
-                let is_inside = self.project.directory.iter().any(|own| Path::new(&manifest.name).starts_with(own));
-                is_within || (is_unrecorded && is_inside)
-            }
+            (SourceKind::Directory, _) => is_within,
             (SourceKind::Bucket, _) => {
                 let owner = manifest.archive.as_ref().and_then(|archive| archive.owner.as_ref());
-                span.is_some() && owner.is_some_and(|owner| self.s3_users.contains(owner))
+                let is_member = owner.and_then(|owner| self.s3_users.get(owner).copied());
+                span.is_some_and(|span| is_member.unwrap_or(owner.is_some() && span.owner.as_ref() == owner))
             }
         }
+    }
+
+    fn may_have_files(&self, manifest: &Manifest) -> bool {
+        let Some(own) = &self.project.directory else { return false };
+        is_below(own, &manifest.name) || (self.predates_records && Path::new(&manifest.name).starts_with(own))
     }
 
     /// With `searches_all` it reads every manifest, and so also finds what release 0.5.0 has not recorded.
@@ -204,11 +221,11 @@ impl Owner {
             ids.sort_by(|one, other| one.series.cmp(&other.series));
             for (id, manifest) in repository.read(ids).await? {
                 let is_own_cluster = id.series.is_own(local);
-                let is_above = |it: &Manifest| self.project.directory.iter().any(|own| is_below(own, &it.name));
+
                 let list = match &manifest {
                     Ok(it) if self.owns(it, is_own_cluster) => &mut found.backups,
-                    Err(_) if self.series.contains_key(&id.series) => &mut found.backups,
-                    Ok(it) if is_own_cluster && is_above(it) => &mut found.containing,
+                    Err(_) if self.covers(&id.series, id.time_ns) => &mut found.backups,
+                    Ok(it) if is_own_cluster && self.may_have_files(it) => &mut found.containing,
                     _ => continue,
                 };
                 let is_protected = protected.contains(&id);

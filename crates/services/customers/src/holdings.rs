@@ -8,7 +8,7 @@ use cairn_backup::owned::{OwnedBackup, Owner};
 use cairn_macros::boxed;
 use cairn_objects::admin::UserInfo;
 use cairn_wire::mds::VolumeInfo;
-use cairn_wire::mds::projects::{KeyState, PROJECT_TAG};
+use cairn_wire::mds::projects::{KeyState, LimitedHost, PROJECT_TAG};
 use serde::Serialize;
 use std::path::Path;
 use utoipa::ToSchema;
@@ -42,7 +42,10 @@ pub(crate) enum Thing {
         path: String,
     },
     Volume(VolumeInfo),
-    Bucket(String),
+    Bucket {
+        id: String,
+        name: String,
+    },
     Directory(String),
     Backup(Box<OwnedBackup>),
     S3User(String),
@@ -71,7 +74,7 @@ impl Thing {
             Self::Export { path, .. } => ("NFS export", path.clone()),
             Self::Volume(info) if trash::contains(info) => ("volume in the trash", info.volume.0.to_string()),
             Self::Volume(info) => ("volume", info.name.clone()),
-            Self::Bucket(name) => ("bucket", name.clone()),
+            Self::Bucket { name, .. } => ("bucket", name.clone()),
             Self::Directory(path) => ("directory", path.clone()),
             Self::Backup(it) => ("backup", format!("{} of {} on {}", it.backup.id, it.backup.volume, it.target)),
             Self::S3User(name) => ("S3 user", name.clone()),
@@ -112,13 +115,14 @@ pub(crate) async fn credentials(local: &Local, project: &str) -> Result<Vec<Thin
     Ok(tokens.chain(users.map(|user| Thing::User(user.name))).collect())
 }
 
-async fn hosts(local: &Local, project: &str) -> Result<Vec<Thing>> {
+/// The client hosts that write in no other project, also those that have lost their right in this one.
+pub(crate) async fn dedicated_hosts(local: &Local, project: &str) -> Result<Vec<LimitedHost>> {
     let mut all = projects::hosts(local).await?;
     all.retain(|host| {
         let writes_elsewhere = host.grants.iter().any(|(name, right)| name != project && *right >= Right::Use);
-        host.state == KeyState::Joined && host.grants.contains_key(project) && !writes_elsewhere
+        host.state == KeyState::Joined && !writes_elsewhere
     });
-    Ok(all.into_iter().map(|host| Thing::Host { key: host.key.to_string(), name: host.name }).collect())
+    Ok(all)
 }
 
 /// What serves its volumes and files.
@@ -159,10 +163,15 @@ pub(crate) async fn things(
     backups: Vec<OwnedBackup>,
 ) -> Result<Vec<Thing>> {
     let mut things = credentials(local, &project.name).await?;
-    things.extend(hosts(local, &project.name).await?);
+    let hosts = dedicated_hosts(local, &project.name).await?.into_iter();
+    let hosts = hosts.filter(|host| host.grants.contains_key(&project.name));
+    things.extend(hosts.map(|host| Thing::Host { key: host.key.to_string(), name: host.name }));
     things.extend(exports(local, project, &volumes).await?);
     things.extend(volumes.into_iter().map(Thing::Volume));
-    things.extend(s3_users.iter().flat_map(|user| user.buckets.iter().cloned().map(Thing::Bucket)));
+    for user in s3_users.iter().filter(|user| !user.buckets.is_empty()) {
+        let buckets = catalog(local).list_buckets(Some(&user.name)).await?;
+        things.extend(buckets.into_iter().map(|bucket| Thing::Bucket { id: bucket.id, name: bucket.name }));
+    }
     things.extend(project.directory.clone().map(Thing::Directory));
     things.extend(backups.into_iter().map(|backup| Thing::Backup(backup.into())));
     things.extend(s3_users.iter().map(|user| Thing::S3User(user.name.clone())));

@@ -1,6 +1,6 @@
 //! Ends a customer. Design: `docs/design/projects.md#the-end-of-a-project`.
 //!
-//! It keeps no state of its own. Each run finds what is left, and the project goes last, so a run can be repeated.
+//! Each run finds what is left, and the project goes last, so a run can be repeated.
 
 use crate::holdings::{self, Item, Thing};
 use crate::{catalog, handle};
@@ -16,10 +16,10 @@ use cairn_macros::boxed;
 use cairn_objects::Objects;
 use cairn_objects::admin::UserChange;
 use cairn_s3::direct::BucketAccess;
-use cairn_service::Batch;
+use cairn_service::{Batch, Record};
 use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::{Severity, VolumeInfo, ask};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -27,6 +27,8 @@ use std::time::Duration;
 use utoipa::ToSchema;
 
 const BACKUPS_PER_REQUEST: usize = 1000;
+/// So many lines fit a record.
+const UNREACHED_MAX: usize = 100;
 const PAUSE: Duration = Duration::from_millis(200);
 /// It gives up when its jobs have neither run nor ended for so many pauses.
 const IDLE_PAUSES_MAX: u32 = 150;
@@ -51,11 +53,24 @@ impl Outcome {
     }
 }
 
+/// What an unfinished purge has found beyond its reach. A later run could not, because the volumes are gone.
+#[derive(Serialize, Deserialize)]
+struct Unreached {
+    lines: Vec<String>,
+}
+
+impl Record for Unreached {}
+
+fn unreached_key(project: &str) -> String {
+    format!("{}unreached", projects::owned_prefix(project))
+}
+
 /// All that a purge would destroy.
 pub struct Plan {
     project: Project,
     owner: Owner,
     things: Vec<Thing>,
+    dedicated_hosts: Vec<String>,
     /// Machines outside the project that use its volumes. They stop the purge before it begins.
     obstacles: Vec<String>,
     unreachable: Vec<String>,
@@ -74,9 +89,20 @@ impl Plan {
         beyond_reach.extend(above.iter().map(|(path, target)| format!("its files in backups of {path} on {target}")));
         let s3_users = holdings::s3_users(local, name).await?;
         let mut things = holdings::things(local, &project, volumes, &s3_users, found.backups).await?;
-        things.extend(own_keys(local, name).await?.into_iter().map(Thing::Key));
-        let mut plan =
-            Self { project, owner, things, obstacles: Vec::new(), unreachable: found.unreachable, beyond_reach };
+        let (own_keys, shared_keys) = keys_of(local, name).await?;
+        things.extend(own_keys.into_iter().map(Thing::Key));
+        beyond_reach.extend(shared_keys.iter().map(|key| format!("key {key} stays, because others use it too")));
+        let earlier = handle(local).store().get::<Unreached>(&unreached_key(name)).await?;
+        beyond_reach.extend(earlier.into_iter().flat_map(|stored| stored.value.lines));
+        let mut plan = Self {
+            project,
+            owner,
+            things,
+            dedicated_hosts: holdings::dedicated_hosts(local, name).await?.into_iter().map(|it| it.name).collect(),
+            obstacles: Vec::new(),
+            unreachable: found.unreachable,
+            beyond_reach: Vec::from_iter(BTreeSet::from_iter(beyond_reach)),
+        };
         let mut obstacles = Vec::new();
         for thing in &plan.things {
             if let Thing::Volume(info) = thing {
@@ -93,12 +119,10 @@ impl Plan {
     }
 
     async fn obstacles_of(&self, local: &Local, info: &VolumeInfo) -> Result<Vec<String>> {
-        let is_own =
-            |host: &String| self.things.iter().any(|it| matches!(it, Thing::Host { name, .. } if name == host));
         let mut all = dependents::of(&local.cluster, info).await?;
         all.retain(|dependent| match dependent {
             Dependent::Lun { .. } | Dependent::Namespace { .. } => false,
-            Dependent::Attachment { host, .. } | Dependent::Guest { host, .. } => !is_own(host),
+            Dependent::Attachment { host, .. } | Dependent::Guest { host, .. } => !self.dedicated_hosts.contains(host),
             other => other.forbids(Operation::Delete, info.holder.is_some()),
         });
         let name = &info.name;
@@ -117,6 +141,8 @@ impl Plan {
         self.things.iter().for_each(|thing| *counts.entry(thing.item().kind).or_default() += 1);
         let losses = counts.into_iter().map(|(kind, count)| format!("{count} x {kind}"));
         consent.check(format!("purging project {name}"), losses)?;
+        let unreached = Unreached { lines: self.beyond_reach.iter().take(UNREACHED_MAX).cloned().collect() };
+        handle(local).store().commit(Batch::new().put(unreached_key(name), &unreached)).await?;
         self.stop_work(local).await?;
         let mut outcome =
             Outcome { failed: self.unreachable.clone(), beyond_reach: self.beyond_reach.clone(), ..Outcome::default() };
@@ -156,7 +182,7 @@ impl Plan {
                 catalog(local).update_user(user, UserChange { disabled: Some(true), ..UserChange::default() }).await?;
             }
         }
-        let running = self.owner.jobs(local).await?;
+        let running = self.owner.jobs(local, false).await?;
         for id in &running {
             // It fails for a job that has just ended, and `wait` finds any other.
             let _ = jobs::cancel_any(local, *id).await;
@@ -180,9 +206,12 @@ impl Plan {
             }
             Thing::Export { id, .. } => cairn_nfs::config::remove(&handle, id).await?,
             Thing::Volume(info) => self.delete_volume(local, info).await?,
-            Thing::Bucket(name) => {
+            Thing::Bucket { id, name } => {
                 let access = BucketAccess::new(objects.clone(), name.clone(), Ipv4Addr::LOCALHOST.into(), true);
-                access.delete_bucket(None, Consent::Given).await.map_err(|error| Error::Refused(error.to_string()))?;
+                access
+                    .delete_bucket(Some(id), Consent::Given)
+                    .await
+                    .map_err(|error| Error::Refused(error.to_string()))?;
             }
             Thing::Directory(path) => {
                 let all = directory_snapshots::list(local, None).await?;
@@ -232,7 +261,12 @@ impl Plan {
     }
 
     async fn delete_backups(&self, local: &Local, outcome: &mut Outcome) -> Result<()> {
-        let found = Owner::read(local, &self.project.name).await?.backups(local, true).await?;
+        let owner = Owner::read(local, &self.project.name).await?;
+        // A deletion removes the manifests first, so no search finds what an earlier run has left to its jobs.
+        if let Err(error) = wait(local, &owner.jobs(local, true).await?).await {
+            outcome.failed.push(format!("backups: {error}"));
+        }
+        let found = owner.backups(local, true).await?;
         outcome.failed.extend(found.unreachable.into_iter().filter(|why| !self.unreachable.contains(why)));
         let of_targets = found.backups.chunk_by(|one, other| one.target == other.target);
         for some in of_targets.flat_map(|all| all.chunks(BACKUPS_PER_REQUEST)) {
@@ -304,20 +338,22 @@ async fn wait(local: &Local, ids: &[u64]) -> Result<Vec<jobs::Job>> {
     Ok(ended)
 }
 
-/// The names of the keys that no other project lists, apart from that of the root directory.
-async fn own_keys(local: &Local, name: &str) -> Result<Vec<String>> {
+/// The names of its own keys, and of those that another project or the root directory has too.
+async fn keys_of(local: &Local, name: &str) -> Result<(Vec<String>, Vec<String>)> {
     let all = local.cluster.ask(ask::projects::List).await?.into_iter().map(|(project, _)| project);
-    let (own, others): (Vec<_>, Vec<_>) = all.partition(|project| project.name == name);
-    let mut shared = Vec::from_iter(others.into_iter().flat_map(|project| project.keys));
-    shared.extend(inheritance::root_key(&local.cluster).await?);
-    let mut names = Vec::new();
-    for id in own.iter().flat_map(|project| &project.keys).filter(|id| !shared.contains(id)) {
+    let (project, others): (Vec<_>, Vec<_>) = all.partition(|project| project.name == name);
+    let mut foreign = Vec::from_iter(others.into_iter().flat_map(|project| project.keys));
+    foreign.extend(inheritance::root_key(&local.cluster).await?);
+    let mut own = Vec::new();
+    let mut shared = Vec::new();
+    for id in project.iter().flat_map(|project| &project.keys) {
         match keys::find(local, &id.to_string()).await {
             Err(error) if error.is_not_found() => {}
-            key => names.push(key?.name),
+            key if foreign.contains(id) => shared.push(key?.name),
+            key => own.push(key?.name),
         }
     }
-    Ok(names)
+    Ok((own, shared))
 }
 
 /// The clones outside the project, the copies on peers, and the snapshots of directories above its own.

@@ -101,13 +101,43 @@ pub async fn admit(
     };
     let mut present = Present { limits: details.limits, tags: details.tags, ..Present::default() };
     if let Some(name) = &change.template {
-        present.template = templates::get(cluster, name).await?.settings;
+        let all = BTreeMap::from_iter(cluster.templates().await?);
+        present.template = all.get(name).copied().unwrap_or_default();
+        present.former = details.template.and_then(|name| all.get(&name).copied()).unwrap_or_default();
     }
-    for prefix in SELECTING.into_iter().filter(|_| plans::has_free_tags(change)) {
-        let records = table::all(cluster, prefix).await?;
-        present.selectors.extend(records.iter().flat_map(|entry| plans::selectors(&entry.value)));
+    if plans::has_free_tags(change) {
+        present.selectors = selectors(cluster).await?;
     }
     plans::check(change, &present).map_err(Error::Forbidden)
+}
+
+async fn selectors(cluster: &Cluster) -> Result<Vec<String>> {
+    let mut found = Vec::new();
+    for prefix in SELECTING {
+        found.extend(table::all(cluster, prefix).await?.iter().flat_map(|entry| plans::selectors(&entry.value)));
+    }
+    Ok(found)
+}
+
+/// Holds a volume that returns from a backup to the present plan of a project. It removes the tags that the project
+/// could not set, and returns the template that applies.
+#[boxed]
+pub async fn conform(
+    cluster: &Cluster,
+    project: &str,
+    former: Option<&String>,
+    tags: &mut BTreeMap<String, String>,
+) -> Result<Option<templates::Definition>> {
+    let Some(Project { templates: listed, .. }) = binding(cluster, Some(project.to_owned())).await? else {
+        return Ok(None);
+    };
+    let present = Present { selectors: selectors(cluster).await?, ..Present::default() };
+    tags.retain(|key, value| {
+        let tags = vec![(key.clone(), Some(value.clone()))];
+        plans::check(&VolumeChange { tags, ..VolumeChange::default() }, &present).is_ok()
+    });
+    let Some(name) = former.filter(|name| listed.contains(name)).or(listed.first()) else { return Ok(None) };
+    templates::get(cluster, name).await.map(Some)
 }
 
 /// Refuses a caller whose project stores all of its quota.

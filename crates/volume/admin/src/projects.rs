@@ -58,6 +58,10 @@ pub struct Project {
     pub own_settings: bool,
     /// The bytes of its volumes with their snapshots, files, objects and backups, at the last sample for billing.
     pub stored: Option<u64>,
+    /// In the response to a change: what it could not apply.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 impl Project {
@@ -153,7 +157,21 @@ async fn describe(local: &Local, project: wire::Project, usage: ProjectUsage) ->
     if !local.client.trust().is_limited() {
         stored = table::get::<Stored>(&local.cluster, plans::stored_key(&name)).await?.map(|it| it.total());
     }
-    Ok(Project { name, quota, volumes, size, directory, files, files_size, keys, templates, own_settings, stored })
+    let warnings = Vec::new();
+    Ok(Project {
+        name,
+        quota,
+        volumes,
+        size,
+        directory,
+        files,
+        files_size,
+        keys,
+        templates,
+        own_settings,
+        stored,
+        warnings,
+    })
 }
 
 /// All projects by name. A client host gets those in which it has a right.
@@ -207,7 +225,6 @@ async fn forget(local: &Local, name: &str) -> Result<()> {
 
 #[boxed]
 async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, create: bool) -> Result<Project> {
-    let old_default = project.directory.clone().zip(project.keys.first().copied());
     project.quota = update.quota.or(project.quota).filter(|quota| *quota > 0);
     if let Some(names) = update.keys {
         project.keys.clear();
@@ -247,13 +264,21 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
     if let Some(stored) = store.get::<Stored>(&plans::stored_key(&name)).await?.filter(|it| it.value.quota != quota) {
         store.commit(Batch::new().put(stored.key, &Stored { quota, ..stored.value })).await?;
     }
-    let is_new = default != old_default || was_free;
-    if let Some((path, key)) = default.filter(|_| is_new && !terms.own_settings) {
-        let inode = directories::walk(local, &directories::names_of(&path)?, false).await?.inode;
-        let pairs = vec![("encryption".to_owned(), key.to_string())];
-        attributes::set(local, inode, &path, pairs, false, &mut Default::default()).await?;
+    let mut saved = get(local, &name).await?;
+    if let Some((path, key)) = default.filter(|_| !terms.own_settings) {
+        let refusal = encrypt_directory(local, &path, key.to_string()).await.err();
+        saved.warnings.extend(refusal.map(|why| format!("the files in {path} do not get the project's key: {why}")));
     }
-    get(local, &name).await
+    Ok(saved)
+}
+
+async fn encrypt_directory(local: &Local, path: &str, key: String) -> Result<()> {
+    let inode = directories::walk(local, &directories::names_of(path)?, false).await?.inode;
+    let pair = ("encryption".to_owned(), key);
+    if local.client.ask(ask::AttributesGet { inode }).await?.contains(&pair) {
+        return Ok(());
+    }
+    attributes::set(local, inode, path, vec![pair], false, &mut Default::default()).await
 }
 
 /// Deletes a project that has no volumes or files, and the rights in it. The caller has made sure that no token or

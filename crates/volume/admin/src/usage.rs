@@ -55,6 +55,8 @@ impl Counter {
     #[boxed]
     pub async fn count(&self, cluster: &Cluster, info: &VolumeInfo) -> Result<[u64; 2]> {
         let chain = cluster.chain(ChainOf::Volume(info.volume)).await?;
+        let has = |data: &VolumeId| chain.layers.iter().any(|layer| layer.data == *data);
+        self.payers.borrow_mut().retain(|data, payer| *payer != info.volume || has(data));
         let mut gone = BTreeSet::new();
         for origin in BTreeSet::from_iter(chain.layers.iter().map(|layer| layer.volume)) {
             if origin != info.volume && cluster.volume(&origin.0.to_string()).await.is_err_and(|it| it.is_not_found()) {
@@ -70,6 +72,11 @@ impl Counter {
     }
 }
 
+/// False for a volume that need not be counted. An unwritten clone has a header, and may pay for a deleted origin.
+pub(crate) fn may_hold_data(info: &VolumeInfo, at_most: u64) -> bool {
+    at_most > 0 || info.chunks > 0
+}
+
 /// A volume, the bytes that it uses at most, and the value under which it is summed.
 pub type Summand = (VolumeInfo, u64, Option<String>);
 
@@ -78,7 +85,7 @@ pub type Summand = (VolumeInfo, u64, Option<String>);
 pub async fn by_tag(cluster: &Cluster, volumes: &[Summand]) -> Vec<TagUsage> {
     let counter = Counter::default();
     let counted = RefCell::new(BTreeMap::new());
-    let written = futures::stream::iter(volumes.iter().filter(|(_, at_most, _)| *at_most > 0));
+    let written = futures::stream::iter(volumes.iter().filter(|(info, at_most, _)| may_hold_data(info, *at_most)));
     let count = written.for_each_concurrent(COUNTS_IN_FLIGHT_MAX, async |(info, ..): &Summand| {
         let bytes = counter.count(cluster, info).await;
         counted.borrow_mut().extend(bytes.ok().map(|bytes| (info.volume, bytes)));

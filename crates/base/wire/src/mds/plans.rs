@@ -88,6 +88,8 @@ pub struct Present {
     pub tags: BTreeMap<String, String>,
     /// The settings of the template that the change names.
     pub template: Settings,
+    /// Those of the template that the volume has.
+    pub former: Settings,
     /// See [`selectors`].
     pub selectors: Vec<String>,
 }
@@ -102,11 +104,18 @@ pub fn check(change: &VolumeChange, present: &Present) -> Result<(), String> {
     if has_qos || change.settings != (Settings { iops_limit, bandwidth_limit, ..Settings::default() }) {
         return Err("redundancy, placement and QoS come from a template; choose one of those that are listed".into());
     }
-    for (name, wanted, allowed) in [
-        ("IOPS", iops_limit, present.template.iops_limit.unwrap_or(present.limits.iops)),
-        ("bandwidth", bandwidth_limit, present.template.bandwidth_limit.unwrap_or(present.limits.bandwidth)),
+    let Present { limits, template, former, .. } = present;
+    if change.template.is_some() && template.tier.is_none() && former.tier.is_some_and(|tier| tier > 0) {
+        return Err("that template names no tier, so only an administrator applies it to this volume".into());
+    }
+    for (name, wanted, offered, limit, planned) in [
+        ("IOPS", iops_limit, template.iops_limit, limits.iops, former.iops_limit),
+        ("bandwidth", bandwidth_limit, template.bandwidth_limit, limits.bandwidth, former.bandwidth_limit),
     ] {
-        if allowed > 0 && wanted.is_some_and(|wanted| wanted == 0 || wanted > allowed) {
+        // A limit below that of the volume's template may be a throttle, which no template lifts.
+        let allowed = offered.filter(|_| limit == 0 || planned.is_some_and(|it| (1..=limit).contains(&it)));
+        let allowed = allowed.unwrap_or(limit);
+        if allowed > 0 && wanted.or(offered).is_some_and(|wanted| wanted == 0 || wanted > allowed) {
             return Err(format!("only an administrator raises the {name} limit above {allowed}"));
         }
     }
@@ -134,15 +143,16 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_only_lowered_below_that_of_the_volume_or_of_its_new_template() {
-        let allows = |wanted, iops, iops_limit| {
-            let settings = Settings { iops_limit: Some(wanted), ..Settings::default() };
-            let template = Settings { iops_limit, ..Settings::default() };
-            let present = Present { limits: Limits { iops, bandwidth: 0 }, template, ..Present::default() };
-            check(&VolumeChange { settings, ..VolumeChange::default() }, &present).is_ok()
+    fn a_limit_rises_only_with_a_template_and_not_above_a_throttle() {
+        let of = |iops_limit| Settings { iops_limit, ..Settings::default() };
+        let allows = |wanted, iops, offered| {
+            let limits = Limits { iops, bandwidth: 0 };
+            let present = Present { limits, template: of(offered), former: of(Some(100)), ..Present::default() };
+            check(&VolumeChange { settings: of(wanted), ..VolumeChange::default() }, &present).is_ok()
         };
-        assert!(allows(50, 100, None) && allows(100, 100, None) && allows(7, 0, None) && allows(500, 100, Some(500)));
-        assert!(!allows(0, 100, None) && !allows(101, 100, None) && !allows(100, 100, Some(50)));
+        assert!(allows(Some(50), 100, None) && allows(Some(7), 0, None) && allows(None, 100, Some(500)));
+        assert!(!allows(Some(0), 100, None) && !allows(Some(101), 100, None) && !allows(Some(100), 100, Some(50)));
+        assert!(!allows(None, 50, Some(100)) && allows(Some(50), 50, Some(100)));
     }
 
     #[test]

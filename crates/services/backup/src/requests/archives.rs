@@ -33,6 +33,8 @@ pub(crate) struct Subject {
     is_encrypted: bool,
     key: Option<String>,
     project: Option<String>,
+    /// The name of a bucket's owner.
+    owner: Option<String>,
 }
 
 async fn id_of_key(local: &Local, name: Option<&str>) -> Result<Option<String>> {
@@ -52,17 +54,26 @@ impl Subject {
         let series = Series { kind: SourceKind::Directory, ..Series::own(local, directory.inode) };
         let mut all = local.cluster.ask(ask::projects::List).await?.into_iter().map(|(project, _)| project);
         let project = all.find(|it| it.directory.iter().any(|top| Path::new(&directory.path).starts_with(top)));
-        Ok(Self { series, name: directory.path, is_encrypted: own.is_some(), key, project: project.map(|it| it.name) })
+        Ok(Self {
+            series,
+            name: directory.path,
+            is_encrypted: own.is_some(),
+            key,
+            project: project.map(|it| it.name),
+            owner: None,
+        })
     }
 
     async fn bucket(local: &Local, name: &str) -> Result<Self> {
         let view = buckets(local).refresh().await?;
         let bucket = view.bucket(name).await?.ok_or_else(|| Error::NotFound(format!("there is no bucket {name:?}")))?;
-        let project = view.user(&bucket.owner).await?.and_then(|user| user.project.clone());
+        let user = view.user(&bucket.owner).await?;
+        let project = user.as_ref().and_then(|user| user.project.clone());
+        let owner = user.map(|user| user.name.clone());
         let key = id_of_key(local, key_users::default_key(&bucket)).await?.or(buckets(local).store_key().await?);
         let series = Series { kind: SourceKind::Bucket, ..Series::own(local, bucket.id) };
         let is_encrypted = bucket.documents.contains_key("encryption");
-        Ok(Self { series, name: format!("{BUCKET_PREFIX}{name}"), is_encrypted, key, project })
+        Ok(Self { series, name: format!("{BUCKET_PREFIX}{name}"), is_encrypted, key, project, owner })
     }
 
     /// Looks for these directories and buckets. Each comes once.
@@ -125,7 +136,7 @@ impl Order<'_> {
             (Some(project), Some(snapshot)) => {
                 owned::note_directory(local, project, series, snapshot.created_ns).await?
             }
-            (Some(project), None) => owned::note(local, &[(project, series.clone())]).await?,
+            (Some(project), None) => owned::note_bucket(local, project, series, subject.owner.clone()).await?,
             (None, _) => {}
         }
         let task = Task::SaveArchive(Save { origin, key, full: self.full, policy: self.policy.map(str::to_owned) });

@@ -198,7 +198,7 @@ pub(crate) async fn restore_named(
     names: &LaterNames,
 ) -> Result<Restoring> {
     new.check()?;
-    let Everything { backups: chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
+    let Everything { backups: mut chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
     // Its deletion may have been a part of the disaster.
     for Manifest { name, id, .. } in chosen.iter().filter(|backup| names.lacks(backup)) {
         warnings.push(format!("{name} ({id}) is restored too, although the site no longer used it"));
@@ -218,7 +218,26 @@ pub(crate) async fn restore_named(
             let text = format!("project `{name}` would have {}, and its quota is {quota}", format_size(needed));
             return Err(MdsError::NoSpace(text).into());
         }
+        for backup in chosen.iter_mut().filter(|backup| backup.id.series.kind == SourceKind::Volume) {
+            conform(local, name, &mut backup.settings).await?;
+        }
     }
     let plan = RestorePlan::new(local, target, new, Restoring { jobs: Vec::new(), skipped, warnings }).await?;
     Box::pin(plan.submit(chosen)).await
+}
+
+/// An older backup must not bring back an earlier plan.
+async fn conform(local: &Local, project: &str, stored: &mut VolumeSettings) -> Result<()> {
+    let found =
+        cairn_admin::plans::conform(&local.cluster, project, stored.template.as_ref(), &mut stored.tags).await?;
+    let Some(cairn_admin::templates::Definition { name, settings, qos }) = found else { return Ok(()) };
+    stored.replicas = settings.redundancy.map(|it| it.to_string());
+    stored.encoding = settings.encoding.map(|it| it.to_string());
+    stored.failure_domain = settings.failure_domain.map(|it| it.to_string());
+    stored.tier = settings.tier;
+    stored.iops_limit = settings.iops_limit.unwrap_or(0);
+    stored.bandwidth_limit = settings.bandwidth_limit.unwrap_or(0);
+    stored.qos = qos;
+    stored.template = Some(name);
+    Ok(())
 }

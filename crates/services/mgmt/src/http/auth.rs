@@ -49,7 +49,7 @@ pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, r
     }
     if let Some(name) = scope.project().map(str::to_owned) {
         let project = core.run(async move |local| cairn_admin::projects::get(&local, &name).await).await?;
-        return Ok(scope.or_listed(project.keys, project.templates));
+        return Ok(scope.within(project.keys, project.templates));
     }
     if !scope.lacks_lists() {
         return Ok(scope);

@@ -95,6 +95,9 @@ async fn get_project_holdings(Viewer(caller): Viewer, app: App, Path(name): Path
     if caller.role < Role::Admin {
         all.items.retain(|item| !["token", "user"].contains(&item.kind));
     }
+    if caller.scope.is_limited() && !all.warnings.is_empty() {
+        all.warnings = vec!["not everything could be counted now".to_owned()];
+    }
     Ok(Json(all))
 }
 

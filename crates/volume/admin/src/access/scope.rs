@@ -121,11 +121,15 @@ impl Scope {
         self.tag.as_ref().filter(|(key, _)| key == PROJECT_TAG).map(|(_, name)| name.as_str())
     }
 
-    /// Where a project's token was given no keys or no templates, it has those of the project.
+    /// A project's token has those of its keys and templates that the project lists, and without any the project's.
     #[must_use]
-    pub fn or_listed(self, keys: Vec<String>, templates: Vec<String>) -> Self {
-        let given = |list: Option<Vec<String>>| list.filter(|list| !list.is_empty());
-        Self { keys: given(self.keys).or(Some(keys)), templates: given(self.templates).or(Some(templates)), ..self }
+    pub fn within(self, keys: Vec<String>, templates: Vec<String>) -> Self {
+        let narrow = |given: Option<Vec<String>>, listed: Vec<String>| {
+            let mut given = given.unwrap_or_default();
+            given.retain(|name| listed.is_empty() || listed.contains(name));
+            Some(if given.is_empty() { listed } else { given })
+        };
+        Self { keys: narrow(self.keys, keys), templates: narrow(self.templates, templates), ..self }
     }
 
     pub(crate) fn default_template(&self) -> Option<&str> {

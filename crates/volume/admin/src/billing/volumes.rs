@@ -3,7 +3,7 @@
 use super::{Item, Ledger, Sample, Source};
 use crate::access::Scope;
 use crate::qos::{FAST_REPLICAS, FAST_TIER, Qos};
-use crate::usage::{self, COUNTS_IN_FLIGHT_MAX, Counter};
+use crate::usage::{self, COUNTS_IN_FLIGHT_MAX, Counter, may_hold_data};
 use crate::{Local, Result, plans, trash, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_types::{Duration, Instant, VolumeId};
@@ -87,7 +87,7 @@ impl Walk<'_> {
             let qos = Qos::take(&mut details.tags);
             let [_, last, last_raw] =
                 self.sample.memory.sizes.get(&info.volume.0.to_string()).copied().unwrap_or_default();
-            let uncounted = if at_most == 0 { [0, 0] } else { [last, last_raw] };
+            let uncounted = if may_hold_data(&info, at_most) { [last, last_raw] } else { [0, 0] };
             let [used, raw] = counted.get(&info.volume).copied().unwrap_or(uncounted);
             let sizes = [info.size, used, raw];
             let replicated = used.saturating_sub(details.sealed_size);
@@ -118,7 +118,7 @@ impl Walk<'_> {
     /// Counts those whose turn it is, while the budget lasts.
     async fn count(&mut self, page: impl Iterator<Item = (&VolumeInfo, u64)>) -> BTreeMap<VolumeId, [u64; 2]> {
         let cluster = &self.local.cluster;
-        let due = page.filter(|(info, at_most)| *at_most > 0 && info.name > self.sample.memory.cursor);
+        let due = page.filter(|(info, at_most)| may_hold_data(info, *at_most) && info.name > self.sample.memory.cursor);
         let is_cut_short = Cell::new(self.is_cut_short);
         let in_time = due.take_while(|_| {
             is_cut_short.set(monotonic() >= self.deadline);
