@@ -17,9 +17,10 @@ const REQUEST_BURST: Duration = Duration::from_secs(1);
 const BYTE_BURST: Duration = Duration::from_millis(250);
 /// New requests are refused while the bytes of an account wait for longer.
 const BACKLOG_MAX: Duration = Duration::from_secs(4);
-/// Retries wait for their turn, because the AWS SDKs give up after two. Each holds a connection meanwhile.
-const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
-const WAITING_RETRIES_MAX: u32 = 128;
+/// Half the time after which most clients give up on a response.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Each holds a connection of a gateway.
+const WAITING_REQUESTS_MAX: u32 = 512;
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 /// If the keeper of an account takes longer, this gateway limits the account alone for [`FALLBACK_TIME`].
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
@@ -51,14 +52,14 @@ impl Allowances {
         }
         let Allowance { requests_full_at, bytes_full_at } =
             self.accounts.entry(account).or_insert(Allowance { requests_full_at: now, bytes_full_at: now });
-        let (rate, wait_max) = match charge {
-            Charge::Request { rate } => (rate, Duration::ZERO),
-            Charge::Retry { rate } => (rate, time_for(WAITING_RETRIES_MAX, rate).min(RETRY_WAIT_MAX)),
+        let rate = match charge {
+            Charge::Request { rate } | Charge::Retry { rate } => rate,
             Charge::Bytes { count, rate } => {
                 *bytes_full_at = now.max(*bytes_full_at) + time_for(count, rate);
                 return Some(bytes_full_at.saturating_since(now + BYTE_BURST));
             }
         };
+        let wait_max = time_for(WAITING_REQUESTS_MAX, rate).min(REQUEST_WAIT_MAX);
         if *requests_full_at >= now + REQUEST_BURST + wait_max || *bytes_full_at > now + BACKLOG_MAX {
             return None;
         }
@@ -98,9 +99,10 @@ impl Limiter {
         self.limits
     }
 
-    pub async fn admit_request(&self, is_retry: bool) -> bool {
-        let rate = self.limits.requests.unwrap_or(0);
-        self.wait_for(if is_retry { Charge::Retry { rate } } else { Charge::Request { rate } }).await
+    /// Waits for the request's turn. Returns false at once if too many wait already.
+    pub async fn admit_request(&self) -> bool {
+        // A keeper of release 0.5.0 lets only this kind wait.
+        self.wait_for(Charge::Retry { rate: self.limits.requests.unwrap_or(0) }).await
     }
 
     /// Waits until so many bytes may pass.
@@ -157,22 +159,26 @@ mod tests {
             let start = monotonic();
             let mut allowances = Allowances::default();
             let times = (0..RUN.as_millis() as u64).map(|millis| start + Duration::from_millis(millis));
-            let admitted = times.filter_map(|now| allowances.charge(now, 1, Charge::Request { rate })).count();
+            let passing = times.filter_map(|now| Some(now + allowances.charge(now, 1, Charge::Request { rate })?));
+            let admitted = passing.filter(|time| *time < start + RUN).count();
             assert!((admitted as u64).abs_diff(rate * 101) <= 1, "{admitted} at {rate}");
             assert!(allowances.charge(start + RUN, 2, Charge::Request { rate }).is_some());
         }
     }
 
     #[test]
-    fn a_bounded_number_of_retries_wait_and_pass_at_the_rate() {
-        for (rate, queue_length) in [(2, 20), (200, WAITING_RETRIES_MAX)] {
+    fn a_bounded_number_of_requests_wait_and_pass_at_the_rate() {
+        for (rate, queue_length) in [(2, 60), (200, WAITING_REQUESTS_MAX)] {
             let now = monotonic();
             let mut allowances = Allowances::default();
-            while allowances.charge(now, 1, Charge::Request { rate }).is_some() {}
-            for position in 0..queue_length {
-                assert_eq!(allowances.charge(now, 1, Charge::Retry { rate }), Some(time_for(position, rate)));
+            let mut charge = || allowances.charge(now, 1, Charge::Request { rate });
+            for _ in 0..rate {
+                assert_eq!(charge(), Some(Duration::ZERO));
             }
-            assert_eq!(allowances.charge(now, 1, Charge::Retry { rate }), None);
+            for position in 0..queue_length {
+                assert_eq!(charge(), Some(time_for(position, rate)));
+            }
+            assert_eq!(charge(), None);
         }
     }
 

@@ -2,8 +2,10 @@
 
 use crate::error::Result;
 use crate::keepalive::EarlyHeaders;
+use crate::metering::Exchange;
 use crate::request::body::Payload;
 use crate::request::elements::NewElements;
+use crate::request::safeguards;
 use crate::signatures::Sender;
 use crate::{attributes, digests};
 use cairn_objects::Objects;
@@ -16,9 +18,6 @@ use hyper::{HeaderMap, Uri};
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
-
-/// Headers that ask for something that is not implemented. Ignoring them would mislead the client.
-const UNSUPPORTED: [&str; 2] = ["x-amz-write-offset-bytes", "x-amz-mfa"];
 
 /// The other end of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +92,8 @@ pub struct Call {
     pub reply_extensions: Extensions,
     pub early_headers: EarlyHeaders,
     pub peer: Peer,
+    /// None for a request that did not come through a gateway.
+    pub exchange: Option<Arc<Exchange>>,
 }
 
 impl Call {
@@ -111,9 +112,7 @@ impl Call {
             settings_from_query(&request.uri, &mut headers)?;
         }
         digests::refuse_unknown(&headers)?;
-        if let Some(name) = headers.keys().find(|name| UNSUPPORTED.iter().any(|it| name.as_str().starts_with(it))) {
-            return Err(fail!(NotImplemented, "the header {name} is not supported"));
-        }
+        safeguards::check_headers(&headers)?;
         Ok(Self {
             objects: objects.clone(),
             view: objects.catalog().view(),
@@ -130,6 +129,7 @@ impl Call {
             reply_extensions: Extensions::new(),
             early_headers: EarlyHeaders::default(),
             peer,
+            exchange: None,
         })
     }
 

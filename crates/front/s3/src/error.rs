@@ -43,6 +43,10 @@ impl Failure {
     pub fn denied() -> Self {
         fail!(AccessDenied, "Access Denied")
     }
+
+    pub fn is_denied(&self) -> bool {
+        *self.0.code() == S3ErrorCode::AccessDenied
+    }
 }
 
 impl From<Error> for Failure {

@@ -180,8 +180,7 @@ impl Call {
         if !found.as_ref().is_ok_and(|found| !found.object.is_delete_marker) {
             // Only those who may list the bucket learn that a key does not exist.
             self.require(bucket, action, Some(key), true)?;
-            let listing = Attempt { action: "ListBucket", prefix: Some(key), ..Attempt::default() };
-            self.check(bucket, listing, self.has(bucket, Some(Permission::Read)))?;
+            self.require_listing(bucket, key)?;
             self.set("x-amz-delete-marker", found.is_ok().to_string());
             let marker = found?.object;
             self.set("x-amz-version-id", ops::version_id(&marker));
@@ -190,6 +189,16 @@ impl Call {
         }
         let found = found?;
         self.require_on(bucket, key, &found.object, action, access.permission).map(|()| found)
+    }
+
+    fn require_listing(&self, bucket: &Bucket, prefix: &str) -> Result {
+        let listing = Attempt { action: "ListBucket", prefix: Some(prefix), ..Attempt::default() };
+        self.check(bucket, listing, self.has(bucket, Some(Permission::Read)))
+    }
+
+    /// Whether the caller may list the folder `key/`, but may not learn if an object `key` exists.
+    pub fn sees_only_folder(&self, bucket: &Bucket, key: &str) -> bool {
+        self.require_listing(bucket, key).is_err() && self.require_listing(bucket, &format!("{key}/")).is_ok()
     }
 
     pub fn require_on(

@@ -8,6 +8,7 @@ use crate::blocked_encryption::BlockedEncryption;
 use crate::call::{Call, parameter, set};
 use crate::error::Result;
 use crate::request::elements::NewElements;
+use crate::request::safeguards;
 use crate::service::text_of;
 use crate::{keepalive, ops};
 use hyper::http::Extensions;
@@ -81,6 +82,7 @@ impl Router {
     }
 
     pub async fn run(&self, method: Method, mut call: Call, mut document: String) -> Result<Response<Body>> {
+        safeguards::check_elements(&call.uri, &document)?;
         call.elements = NewElements::extract(&call.uri, &mut document)?;
         let mut request = Request::new(Body::from(document));
         *request.uri_mut() = plain_target(&call.uri)?;

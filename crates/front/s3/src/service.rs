@@ -7,7 +7,7 @@ use crate::metering::{AccessLog, Accounts, Direction, Exchange, MeteredBody};
 use crate::metrics::Requests;
 use crate::request::body::Payload;
 use crate::request::shares::Shares;
-use crate::request::{document, form_policy};
+use crate::request::{document, form_policy, safeguards};
 use crate::router::{Domains, Router};
 use crate::{cors, documents, history, ops, signatures};
 use cairn_env_real::panics::isolate_future;
@@ -80,7 +80,7 @@ impl Service {
     pub async fn answer(&self, request: Request<Incoming>, client: Client) -> Response<MeteredBody> {
         let peer = Peer { ip: client.ip, is_secure: client.has_tls };
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let exchange = Exchange::new(id, request.method(), request.headers(), client.window);
+        let exchange = Exchange::new(id, request.method(), client.window);
         let response = self.respond(request, peer, &exchange).await;
         exchange.answer(response.status());
         response.map(|body| MeteredBody::new(body, exchange, Direction::Sent))
@@ -132,7 +132,10 @@ impl Service {
                 "KeyTooLongError</Code>" => "<Message>a key has at most 1024 bytes</Message>",
                 _ => "",
             };
-            *response.body_mut() = format!("{start}{message}<RequestId>{id}</RequestId></Error>").into();
+            // Amazon's CRT clients recognize an empty object by this element.
+            let size = header(response.headers(), "content-range").and_then(|range| range.strip_prefix("bytes */"));
+            let size = size.map(|size| format!("<ActualObjectSize>{size}</ActualObjectSize>")).unwrap_or_default();
+            *response.body_mut() = format!("{start}{message}{size}<RequestId>{id}</RequestId></Error>").into();
         }
         history::interleave(&mut response);
         escape_control_characters(&mut response);
@@ -170,7 +173,8 @@ impl Service {
             return Box::pin(self.answer_form(request, body, peer, bucket, exchange)).await;
         }
         let (sender, chain) = signatures::verify(&view, &request, in_host.as_deref()).await?;
-        exchange.admit(&self.objects, &self.accounts, sender.user.clone(), bucket).await?;
+        exchange.admit(&self.objects, &self.accounts, &sender, bucket).await?;
+        safeguards::check_conditions(&request, !key.is_empty())?;
         let [mut upload, mut memory] = [&self.uploads, &self.document_memory].map(|it| it.open(sender.user.as_deref()));
         if !hyper::body::Body::is_end_stream(&body) {
             upload.grow(1)?;
@@ -182,8 +186,8 @@ impl Service {
         } else {
             (String::new(), Some(Box::new(payload)))
         };
-        let call = Call { payload, ..Call::new(&self.objects, request, peer, sender, None)? };
-        self.router.run(method, call, document).await
+        let call = Call::new(&self.objects, request, peer, sender, None)?;
+        self.router.run(method, Call { payload, exchange: Some(Arc::clone(exchange)), ..call }, document).await
     }
 
     async fn answer_form(
@@ -199,7 +203,7 @@ impl Service {
         exchange.log_form_key(header(&fields, "key").unwrap_or_default());
         let sender = signatures::verify_form(&self.objects.catalog().view(), &fields).await?;
         let sizes = form_policy::check(&fields, bucket)?;
-        exchange.admit(&self.objects, &self.accounts, sender.user.clone(), bucket).await?;
+        exchange.admit(&self.objects, &self.accounts, &sender, bucket).await?;
         let mut upload = self.uploads.open(sender.user.as_deref());
         upload.grow(1)?;
         let call = Call::new(&self.objects, request, peer, sender, Some(fields))?;

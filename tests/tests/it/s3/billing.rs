@@ -9,9 +9,11 @@ use cairn_tests::api::Api;
 use cairn_tests::process::now;
 use cairn_types::Timestamp;
 use serde_json::json;
+use std::io::Write;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
+const FLOOD_COUNT: u64 = 100;
 const HALF_HOUR: Duration = Duration::from_secs(1800);
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -117,8 +119,8 @@ fn check_that_traffic_is_added_once(cluster: &Cluster, handle: &Handle) {
     assert_eq!(columns(&usage(cluster, "2020-03 --by user"), "sent_bytes"), json!(vec![[11]; 70]));
 }
 
-/// Only upper bounds, which hold on a machine of any speed. Returns the number of refused requests.
-fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) -> u64 {
+/// Only upper bounds, which hold on a machine of any speed.
+fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) {
     let key = cluster.json(&["s3", "user", "create", "bob"]).expect("create a user");
     let bob = gateways.map(|gateway| gateway.with_key(&key));
     bob[0].put("/limited", "").ok();
@@ -134,25 +136,34 @@ fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) -> u64 {
     assert!(bob[1].get("/limited/a").ok().body == body);
     assert!(now() - begun >= Duration::from_millis(740), "1 MiB takes a second, less the burst");
 
-    done(cluster, "s3 user set bob --bandwidth-limit 0 --request-limit 1");
+    done(cluster, "s3 user set bob --bandwidth-limit 0 --request-limit 10");
     let begun = now();
-    let mut refused = 0;
-    for turn in 0..20 {
-        let reply = bob[turn % 2].send("GET", "/limited", &[("amz-sdk-request", "attempt=1; max=3")], "");
-        if reply.status != 200 {
-            reply.fails(503, "SlowDown");
-            refused += 1;
-        }
+    for turn in 0..21 {
+        bob[turn % 2].get("/limited").ok();
     }
-    // A gateway that waits a second for the other one limits alone.
-    assert!(20 - refused <= 2 + 4 * (now() - begun).as_secs(), "only {refused} were refused");
-    done(cluster, "s3 user set bob --request-limit 20");
-    for gateway in &bob {
-        gateway.send("GET", "/limited", &[("amz-sdk-request", "ttl=20270102T080000Z; attempt=2; max=3")], "").ok();
-    }
+    assert!(now() - begun >= Duration::from_millis(990), "they take two seconds, less the burst");
+
+    done(cluster, "s3 user set bob --request-limit 1");
+    overfill_queue(&bob[0]);
     done(cluster, "s3 user set bob --request-limit 0");
     bob[1].get("/limited").ok();
-    refused
+}
+
+/// Sends more requests than may wait, until one is refused, and abandons the others.
+fn overfill_queue(s3: &S3) {
+    let headers = s3.sign("GET", "/limited", &[], now_ms());
+    let headers = String::from_iter(headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")));
+    let send = |_| {
+        let mut stream = std::net::TcpStream::connect(&s3.host).expect("connect");
+        stream.write_all(format!("GET /limited HTTP/1.1\r\n{headers}\r\n").as_bytes()).expect("send");
+        stream.set_nonblocking(true).expect("set the mode");
+        stream
+    };
+    let streams = Vec::from_iter((0..FLOOD_COUNT).map(send));
+    poll("a request is refused", HANGS, || {
+        let mut start = [0; 12];
+        streams.iter().any(|stream| stream.peek(&mut start).is_ok() && start == *b"HTTP/1.1 503").then_some(())
+    });
 }
 
 fn check_s3(cluster: &mut Cluster, handle: &Handle) {
@@ -165,6 +176,10 @@ fn check_s3(cluster: &mut Cluster, handle: &Handle) {
     let query = ann.signer.as_ref().expect("a key").presign(&ann.host, "/billed/a", &[], 3600, now_ms());
     ann.anonymous().get(&format!("/billed/a?{query}")).ok();
     ann.anonymous().get("/billed/a").fails(403, "AccessDenied");
+    second.put("/logged", "").ok();
+    let objects = "<Object><Key>tax-amz-1</Key></Object><Object><Key>b</Key><ETag>other</ETag></Object>";
+    ann.send("POST", "/logged?delete", &[], format!("<Delete>{objects}</Delete>")).ok();
+    second.delete("/logged").ok();
     done(cluster, "s3 set --access-log off");
     poll("the size is published", HANGS, || {
         (cluster.json(&["s3", "bucket", "show", "billed"])?["usage"]["bytes"] == 1000).then_some(())
@@ -176,7 +191,7 @@ fn check_s3(cluster: &mut Cluster, handle: &Handle) {
     let stored = columns(&usage(cluster, "2020-02 --by bucket"), "name user stored_byte_hours stored_bytes");
     assert_eq!(stored, json!([["billed", "ann", 500.0, 0]]));
 
-    let refused = check_limits(cluster, [&ann, &second]);
+    check_limits(cluster, [&ann, &second]);
     assert!(cluster.stop_by_hand("s3-second").success() && cluster.stop_by_hand("s3").success());
     // The test may run across the end of a month.
     let months = ["current", "last"].map(|month| usage(cluster, &format!("{month} --by bucket")));
@@ -186,11 +201,15 @@ fn check_s3(cluster: &mut Cluster, handle: &Handle) {
     };
     let fields = ["read_requests", "write_requests", "delete_requests", "received_bytes", "sent_bytes"];
     assert_eq!(fields.map(|field| sum("billed", field)), [1, 1, 2, 1000, 1000]);
-    assert_eq!(sum("limited", "throttled_requests"), refused);
+    assert!((1..=FLOOD_COUNT - 30).contains(&sum("limited", "throttled_requests")), "30 requests may wait");
 
     let text = std::fs::read_to_string(log).expect("read the log");
     let mut lines: Vec<Value> = text.lines().map(|line| line.parse().expect("JSON")).collect();
-    lines.sort_by_key(|line| line["status"].as_u64());
+    lines.sort_by_key(|line| (line["bucket"].to_string(), line["status"].as_u64()));
+    let deletion = lines.pop().expect("a line");
+    assert_eq!(deletion["access_key"], ann.signer.as_ref().expect("a key").access_key);
+    let objects = columns(&json!({"rows": deletion["objects"]}), "key outcome");
+    assert_eq!(objects, json!([["tax-amz-1", "Deleted"], ["b", "NoSuchKey"]]));
     let logged = columns(&json!({"rows": lines}), "user bucket key query status");
     assert_eq!(logged, json!([["ann", "billed", "a", "", 200], ["", "billed", "a", "", 403]]));
     assert!(!text.contains(query.rsplit('=').next().expect("a signature")));

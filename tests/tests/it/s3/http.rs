@@ -85,6 +85,7 @@ fn conditions_on_markers(s3: &S3) {
             s3.send("DELETE", target, &[condition], "").fails(412, "PreconditionFailed");
         }
     }
+    s3.send("DELETE", "/web/gone", &[("if-match", "*")], "").fails(412, "PreconditionFailed");
     assert_eq!(s3.get("/web?versions").all("DeleteMarker").len(), 1);
 }
 

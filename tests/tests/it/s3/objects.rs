@@ -44,6 +44,8 @@ fn bodies_and_ranges(a: &S3, b: &S3) {
         assert!(got.status == 206 && got.body == body[wanted], "{range}");
     }
     b.send("GET", target, &[("range", "bytes=2097157-")], "").fails(416, "InvalidRange");
+    assert_eq!(b.send("GET", "/bodies/0", &[("range", "bytes=0-99")], "").all("ActualObjectSize"), ["0"]);
+    assert_eq!(b.send("GET", "/bodies/0", &[("range", "bytes=-8")], "").status, 200);
     let etag = a.put("/bodies/abc", "abc").ok().header("etag").to_owned();
     assert_eq!(etag, "\"900150983cd24fb0d6963f7d28e17f72\"");
     assert_eq!(b.send("GET", "/bodies/abc", &[("if-none-match", &etag)], "").status, 304);
@@ -159,6 +161,11 @@ fn conditional_writes(a: &S3, b: &S3) {
     let etag = a.get("/bodies/once").ok().header("etag").to_owned();
     b.send("PUT", "/bodies/once", &[("if-match", &etag)], "y").ok();
     a.send("PUT", "/bodies/once", &[("if-match", &etag)], "z").fails(412, "PreconditionFailed");
+    a.send("DELETE", "/bodies/once", &[("if-none-match", "*")], "").fails(501, "NotImplemented");
+    a.send("DELETE", "/bodies/once", &[("if-match", "*")], "").ok();
+    b.send("DELETE", "/bodies/once", &[("if-match", "*")], "").fails(404, "NoSuchKey");
+    let again = format!("<Delete><Object><Key>once</Key><ETag>{etag}</ETag></Object></Delete>");
+    assert_eq!(b.send("POST", "/bodies?delete", &[], again).ok().all("Code"), ["NoSuchKey"]);
 }
 
 fn bad_input(s3: &S3) {
@@ -172,6 +179,7 @@ fn bad_input(s3: &S3) {
         (("x-amz-server-side-encryption", "AES128"), 400, "InvalidArgument"),
         (("x-amz-checksum-sha512", "AAAA"), 400, "InvalidRequest"),
         (("x-amz-write-offset-bytes", "3"), 501, "NotImplemented"),
+        (("x-amz-object-lock-event-hold", "ON"), 501, "NotImplemented"),
     ] {
         s3.send("PUT", target, &[header], "other").fails(status, code);
     }
@@ -185,6 +193,7 @@ fn bad_input(s3: &S3) {
         ("date".into(), "Tue, 07 Jul 2015 21:53:04 GMT".into()),
     ])
     .fails(403, "RequestTimeTooSkewed");
+    s3.put("/bodies/abc?retention", "<Retention><EventHold>ON</EventHold></Retention>").fails(501, "NotImplemented");
     s3.put("/bodies?tagging", "<Tagging>".repeat(5000)).fails(400, "MalformedXML");
     s3.put(&format!("/bodies/{}", "k".repeat(1025)), "").fails(400, "KeyTooLongError");
     s3.anonymous().get("/bodies/abc?acl&acl&Signature=c2ln").fails(400, "InvalidRequest");

@@ -136,6 +136,10 @@ fn keys_are_imported_limited_and_expire() {
         web.get(target).fails(403, "AccessDenied");
     }
     ["/logs/db/k", "/third"].iter().for_each(|target| web.put(target, "").fails(403, "AccessDenied"));
+    assert_eq!(["/logs/web", "/logs/we", "/logs/db"].map(|it| web.send("HEAD", it, &[], "").status), [404, 403, 403]);
+    web.put("/logs/web/k?acl", web.get("/logs/web/k?acl").ok().body).ok();
+    web.send("PUT", "/logs/web/k?acl", PUBLIC, "").fails(403, "AccessDenied");
+    web.send("PUT", "/logs/db/k?acl", &[("x-amz-acl", "private")], "").fails(403, "AccessDenied");
     web.put("/logs?policy", allow(&json!("*"), &["s3:*"], "logs/*")).fails(403, "AccessDenied");
     web.send("PUT", "/logs/web/k", PUBLIC, "").fails(403, "AccessDenied");
     web.send("PUT", "/logs/web/k", &[("x-amz-copy-source", "logs/db/k")], "").fails(403, "AccessDenied");

@@ -238,6 +238,9 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             let found = find(index, at.bucket, &at.key, which)?;
             check(&Condition { unchanged: condition.unchanged, ..Condition::default() }, found.as_ref())?;
             match &found {
+                Some(latest) if adds_marker && latest.is_delete_marker && condition.if_match.is_some() => {
+                    return Err(Error::PreconditionFailed);
+                }
                 // A marker is compared as any version: it has no ETag and no size.
                 Some(version) => check_version(&condition, version)?,
                 None if condition != Condition::default() => return Ok(Reply::Done),

@@ -139,7 +139,7 @@ impl BucketAccess {
     async fn call(&self) -> Result<Call> {
         let view = self.objects.catalog().refresh().await?;
         let bucket = view.bucket(&self.bucket).await?.ok_or(Error::NoSuchBucket)?;
-        let sender = Sender { user: view.user(&bucket.owner).await?, limits: None };
+        let sender = Sender { user: view.user(&bucket.owner).await?, ..Sender::default() };
         Ok(Call::new(&self.objects, Request::new(()).into_parts().0, self.peer, sender, None)?)
     }
 

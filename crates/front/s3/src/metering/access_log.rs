@@ -27,6 +27,9 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b'%');
 /// Any other parameter may hold a signature, a token or a customer's key.
 const LOGGED_PARAMETERS: [&str; 6] = ["delimiter", "list-type", "partNumber", "prefix", "uploadId", "versionId"];
 const SUBRESOURCE_SIZE_MAX: usize = 24;
+const VERSION_ID_SIZE_MAX: usize = 64;
+/// What precedes a parameter of a query, as it is and after one or two encodings.
+const SEPARATORS: [&str; 7] = ["?", "&", "&amp;", "%3f", "%26", "%253f", "%2526"];
 
 #[derive(Default)]
 struct Buffer {
@@ -51,14 +54,55 @@ pub struct Entry {
     fields: String,
     key: String,
     pub(super) form_key: OnceLock<String>,
+    pub(super) access_key: OnceLock<String>,
+    pub(super) deletions: OnceLock<Deletions>,
 }
 
-/// A client that encodes a signed URL twice sends its signature as part of another field.
+/// The objects that one request deletes. They are noted first, so that a client cannot hide them by leaving early.
+pub struct Deletions(Vec<Deletion>);
+
+struct Deletion {
+    key: String,
+    version_id: String,
+    outcome: OnceLock<String>,
+}
+
+impl Deletions {
+    pub(super) fn new<'a>(objects: impl Iterator<Item = (&'a str, Option<&'a str>)>) -> Self {
+        let deletion = |(key, version_id): (&str, Option<&str>)| Deletion {
+            key: cut(key, FIELD_SIZE_MAX),
+            version_id: cut(version_id.unwrap_or_default(), VERSION_ID_SIZE_MAX),
+            outcome: OnceLock::new(),
+        };
+        Self(objects.map(deletion).collect())
+    }
+
+    /// `outcome` is `Deleted` or an error code.
+    pub fn note(&self, position: usize, outcome: &str) {
+        self.0[position].outcome.get_or_init(|| outcome.to_owned());
+    }
+
+    fn to_field(&self) -> String {
+        let object = |Deletion { key, version_id, outcome }: &Deletion| {
+            let outcome = outcome.get().map_or("", String::as_str);
+            format!("{{\"key\":\"{key}\",\"version_id\":\"{version_id}\",\"outcome\":\"{outcome}\"}}")
+        };
+        format!(",\"objects\":[{}]", self.0.iter().map(object).collect::<Vec<_>>().join(","))
+    }
+}
+
+fn cut(text: &str, size_max: usize) -> String {
+    let end = text.len().min(size_max);
+    format!("{}{}", percent_encode(&text.as_bytes()[..end], ESCAPED), if end < text.len() { "..." } else { "" })
+}
+
+/// A client that encodes a signed URL twice sends its query as part of another field.
 fn field(text: &str) -> String {
     let lowercase = text.to_ascii_lowercase();
-    let secret = ["signature=", "signature%", "x-amz-"].iter().filter_map(|start| lowercase.find(start)).min();
-    let end = secret.unwrap_or(text.len()).min(FIELD_SIZE_MAX);
-    format!("{}{}", percent_encode(&text.as_bytes()[..end], ESCAPED), if end < text.len() { "..." } else { "" })
+    let is_parameter = |at: &usize| SEPARATORS.iter().any(|separator| lowercase[..*at].ends_with(separator));
+    let names = ["signature=", "signature%", "x-amz-"].into_iter().flat_map(|start| lowercase.match_indices(start));
+    let secret = names.map(|(at, _)| at).filter(is_parameter).min();
+    cut(text, secret.unwrap_or(FIELD_SIZE_MAX).min(FIELD_SIZE_MAX))
 }
 
 fn public_query(query: &str) -> String {
@@ -81,11 +125,13 @@ impl Entry {
     pub(super) fn finish(self, exchange: &Exchange) {
         let signer = exchange.payer.get().and_then(|payer| payer.signer.as_ref());
         self.log.push(&format!(
-            "{{{},\"key\":\"{}\",\"user\":\"{}\",\"status\":{},\"throttled\":{},\"received_bytes\":{},\
-             \"sent_bytes\":{},\"duration_ms\":{},\"request_id\":\"{:016X}\"}}\n",
+            "{{{},\"key\":\"{}\"{},\"user\":\"{}\",\"access_key\":\"{}\",\"status\":{},\"throttled\":{},\
+             \"received_bytes\":{},\"sent_bytes\":{},\"duration_ms\":{},\"request_id\":\"{:016X}\"}}\n",
             self.fields,
             field(self.form_key.get().unwrap_or(&self.key)),
+            self.deletions.get().map(Deletions::to_field).unwrap_or_default(),
             signer.map_or("", |user| &user.name),
+            cut(self.access_key.get().map_or("", String::as_str), FIELD_SIZE_MAX),
             exchange.status.get().map_or(0, |status| status.as_u16()),
             exchange.is_throttled(),
             exchange.received.load(Relaxed),
@@ -116,7 +162,15 @@ impl AccessLog {
         ] {
             fields += &format!(",\"{name}\":\"{}\"", field(text));
         }
-        Entry { log: Arc::clone(self), begun: monotonic(), fields, key: key.to_owned(), form_key: OnceLock::new() }
+        Entry {
+            log: Arc::clone(self),
+            begun: monotonic(),
+            fields,
+            key: key.to_owned(),
+            form_key: OnceLock::new(),
+            access_key: OnceLock::new(),
+            deletions: OnceLock::new(),
+        }
     }
 
     fn push(&self, line: &str) {
@@ -189,6 +243,8 @@ mod tests {
         let query = "acl&X-Amz-Signature=s&Signature=s&x-amz-server-side-encryption-customer-key=s&versionId=7&token=s";
         assert_eq!(public_query(query), "acl&versionId=7");
         assert_eq!(field("key?Expires=1&Signature=s"), "key?Expires=1&...");
+        assert_eq!(field("x-amz-key%3FX-Amz-Signature%3Ds"), "x-amz-key%253F...");
+        assert_eq!(field("tax-amz-signature=2026.csv"), "tax-amz-signature=2026.csv");
         assert_eq!(field("a\"\\\n%ö"), "a%22%5C%0A%25%C3%B6");
     }
 

@@ -6,12 +6,12 @@ mod access_log;
 mod body;
 mod counters;
 
-pub use access_log::AccessLog;
+pub use access_log::{AccessLog, Deletions};
 pub use body::{Direction, MeteredBody};
 pub use counters::Accounts;
 
-use crate::call::header;
 use crate::error::Result;
+use crate::signatures::Sender;
 use access_log::Entry;
 use cairn_listen::ReceiveWindow;
 use cairn_objects::Objects;
@@ -19,19 +19,13 @@ use cairn_objects::billing::traffic::Counter;
 use cairn_objects::catalog::User;
 use cairn_objects::rates::Limiter;
 use counters::Counters;
-use hyper::{HeaderMap, Method, StatusCode};
+use hyper::{Method, StatusCode};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The AWS SDKs number their attempts, as in `attempt=2; max=3`.
-fn is_retry(headers: &HeaderMap) -> bool {
-    let mut fields = header(headers, "amz-sdk-request").unwrap_or_default().split(';');
-    fields.any(|field| field.trim().strip_prefix("attempt=").is_some_and(|number| number != "1"))
 }
 
 /// Who is billed for a request.
@@ -46,7 +40,6 @@ struct Payer {
 pub struct Exchange {
     pub id: u64,
     kind: Counter,
-    is_retry: bool,
     window: ReceiveWindow,
     payer: OnceLock<Payer>,
     entry: OnceLock<Entry>,
@@ -57,7 +50,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    pub fn new(id: u64, method: &Method, headers: &HeaderMap, window: ReceiveWindow) -> Arc<Self> {
+    pub fn new(id: u64, method: &Method, window: ReceiveWindow) -> Arc<Self> {
         let kind = match *method {
             Method::PUT | Method::POST => Counter::Writes,
             Method::DELETE => Counter::Deletes,
@@ -66,7 +59,6 @@ impl Exchange {
         Arc::new(Self {
             id,
             kind,
-            is_retry: is_retry(headers),
             window,
             payer: OnceLock::new(),
             entry: OnceLock::new(),
@@ -89,14 +81,17 @@ impl Exchange {
         }
     }
 
+    /// Notes the objects of a DeleteObjects request, which its path lacks. None while the log is off.
+    pub fn log_deletions<'a>(&self, objects: impl Iterator<Item = (&'a str, Option<&'a str>)>) -> Option<&Deletions> {
+        Some(self.entry.get()?.deletions.get_or_init(|| Deletions::new(objects)))
+    }
+
     /// Finds who pays for a request whose signature is verified, and applies that user's limits.
-    pub async fn admit(
-        &self,
-        objects: &Objects,
-        accounts: &Accounts,
-        signer: Option<Arc<User>>,
-        bucket: &str,
-    ) -> Result {
+    pub async fn admit(&self, objects: &Objects, accounts: &Accounts, sender: &Sender, bucket: &str) -> Result {
+        if let (Some(entry), Some(access_key)) = (self.entry.get(), &sender.access_key) {
+            entry.access_key.get_or_init(|| access_key.clone());
+        }
+        let signer = sender.user.clone();
         let view = objects.catalog().view();
         let bucket = if bucket.is_empty() { None } else { view.bucket(bucket).await? };
         let (user_id, user) = match (&signer, &bucket) {
@@ -110,7 +105,7 @@ impl Exchange {
         let Some(limiter) = &self.payer.get_or_init(|| Payer { signer, counters, limiter }).limiter else {
             return Ok(());
         };
-        if !limiter.admit_request(self.is_retry).await {
+        if !limiter.admit_request().await {
             self.is_throttled.store(true, Relaxed);
             return Err(fail!(SlowDown, "the user's limit of requests or bandwidth is reached; reduce the rate"));
         }

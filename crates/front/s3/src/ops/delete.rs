@@ -41,6 +41,14 @@ pub async fn delete(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> 
     Ok(call.objects.delete(bucket, key, version, call.creator(bucket), condition, bypass).await?)
 }
 
+/// As at Amazon, an ETag is not met by a missing object. So of two clients that delete one, only one succeeds.
+async fn delete_requested(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<Option<Object>> {
+    match delete(call, bucket, target).await? {
+        None if target.e_tag.is_some() && target.version_id.is_none() => Err(cairn_objects::Error::NoSuchKey.into()),
+        removed => Ok(removed),
+    }
+}
+
 pub async fn delete_object(call: &mut Call, input: DeleteObjectInput) -> Result<DeleteObjectOutput> {
     call.refuse_subresources()?;
     let bucket = call.addressed_bucket(&input.bucket).await?;
@@ -51,7 +59,7 @@ pub async fn delete_object(call: &mut Call, input: DeleteObjectInput) -> Result<
         size: input.if_match_size,
         last_modified_time: input.if_match_last_modified_time,
     };
-    let marker = delete(call, &bucket, &target).await?.filter(|it| it.is_delete_marker);
+    let marker = delete_requested(call, &bucket, &target).await?.filter(|it| it.is_delete_marker);
     let version_id = marker.as_ref().map(version_id).or(target.version_id);
     Ok(DeleteObjectOutput { delete_marker: marker.map(|_| true), version_id, ..Default::default() })
 }
@@ -62,7 +70,20 @@ pub async fn delete_objects(call: &mut Call, input: DeleteObjectsInput) -> Resul
     if objects.is_empty() || objects.len() > KEYS_MAX {
         return Err(fail!(MalformedXML, "a request deletes 1 to {KEYS_MAX} keys"));
     }
-    let deletions: Vec<_> = objects.iter().map(|target| delete(call, &bucket, target)).collect();
+    let call = &*call;
+    let bucket = &*bucket;
+    let names = objects.iter().map(|target| (target.key.as_str(), target.version_id.as_deref()));
+    let log = call.exchange.as_ref().and_then(|exchange| exchange.log_deletions(names));
+    let mut deletions = Vec::new();
+    for (position, target) in objects.iter().enumerate() {
+        deletions.push(async move {
+            let outcome = delete_requested(call, bucket, target).await;
+            if let Some(log) = log {
+                log.note(position, outcome.as_ref().err().map_or("Deleted", |failure| failure.0.code().as_str()));
+            }
+            outcome
+        });
+    }
     let outcomes: Vec<_> = futures::stream::iter(deletions).buffered(CONCURRENCY).collect().await;
     let mut deleted = Vec::new();
     let mut errors = Vec::new();

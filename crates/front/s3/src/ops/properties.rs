@@ -4,7 +4,7 @@ use super::delete::bypasses_governance;
 use super::read::shown_version;
 use crate::attributes::{self, OBJECT_TAGS_MAX, require_object_lock, timestamp};
 use crate::call::Call;
-use crate::error::Result;
+use crate::error::{Failure, Result};
 use crate::permissions::Access;
 use crate::{acl, controls};
 use cairn_objects::catalog::Bucket;
@@ -73,7 +73,10 @@ pub async fn get_object_acl(call: &mut Call, input: GetObjectAclInput) -> Result
 
 pub async fn put_object_acl(call: &mut Call, input: PutObjectAclInput) -> Result<PutObjectAclOutput> {
     let name = Name { bucket: &input.bucket, key: &input.key, version: &input.version_id };
-    let (bucket, object) = read(call, name, PUT_ACL).await?;
+    let (bucket, object) = match read(call, name, PUT_ACL).await {
+        Err(failure) if failure.is_denied() && call.limits.is_some() => return confirm_acl(call, name, &input).await,
+        found => found?,
+    };
     let owner = object.attributes.owner.clone();
     let grants = acl::from_request(call, &bucket, &owner, input.access_control_policy.as_ref()).await?;
     controls::check_new_grants(&bucket, &grants)?;
@@ -86,6 +89,20 @@ pub async fn put_object_acl(call: &mut Call, input: PutObjectAclInput) -> Result
         if attributes.owner == owner { Ok(()) } else { Err(Error::Conflict.into()) }
     };
     update(call, name, PUT_ACL, change).await
+}
+
+/// A limited key that may write an object may also send the list that it has already. s3cmd does so after each copy.
+async fn confirm_acl(call: &mut Call, name: Name<'_>, input: &PutObjectAclInput) -> Result<PutObjectAclOutput> {
+    let bucket = call.writable(name.bucket, name.key, "PutObject").await?;
+    call.refuse_denied(&bucket, PUT_ACL.actions[usize::from(name.version.is_some())], name.key)?;
+    let (_, Object { attributes, .. }) = read(call, name, GET_ACL).await?;
+    let sent = acl::from_request(call, &bucket, &attributes.owner, input.access_control_policy.as_ref()).await?;
+    let present = attributes.grants;
+    if sent.iter().all(|grant| present.contains(grant)) && present.iter().all(|grant| sent.contains(grant)) {
+        Ok(PutObjectAclOutput::default())
+    } else {
+        Err(Failure::denied())
+    }
 }
 
 pub async fn get_object_tagging(call: &mut Call, input: GetObjectTaggingInput) -> Result<GetObjectTaggingOutput> {

@@ -14,6 +14,7 @@ use cairn_objects::model::{Checksum, Object, Versioning};
 use cairn_objects::{Error, Found};
 use futures::{StreamExt, TryStreamExt};
 use s3s::dto::*;
+use std::sync::Arc;
 
 /// Checks the conditional headers that start with `prefix`. Returns false if the client has this version already.
 pub fn is_wanted(call: &Call, prefix: &str, object: &Object) -> Result<bool> {
@@ -97,21 +98,44 @@ fn describe(call: &mut Call, bucket: &Bucket, key: &str, object: &Object) -> Res
     Ok(())
 }
 
-/// Does all that GET and HEAD have in common, and returns the bytes to send.
-async fn open(
-    call: &mut Call,
-    name: &str,
-    key: &str,
-    version: Option<&str>,
-    part: Option<i32>,
-) -> Result<(Found, std::ops::Range<u64>, Option<Cipher>)> {
+/// The version that a GET or HEAD names.
+async fn find(call: &mut Call, name: &str, key: &str, version: Option<&str>) -> Result<(Arc<Bucket>, Found)> {
     subresources::refuse_in_object_read(&call.uri, call.user.is_none())?;
     let bucket = call.addressed_bucket(name).await?;
-    let found = call.object(&bucket, key, version, Access::READ).await?;
+    match call.object(&bucket, key, version, Access::READ).await {
+        // rclone asks whether the folder that it was given is an object, and gives up if it is refused.
+        Err(failure) if failure.is_denied() && call.sees_only_folder(&bucket, key) => Err(Error::NoSuchKey.into()),
+        found => Ok((bucket, found?)),
+    }
+}
+
+/// The bytes of a version that a response has.
+pub struct Content {
+    found: Found,
+    range: std::ops::Range<u64>,
+    cipher: Option<Cipher>,
+}
+
+impl Content {
+    pub fn size(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    pub async fn into_body(self, call: &mut Call) -> Result<StreamingBlob> {
+        let mut rest = call.objects.read(&self.found, self.range, self.cipher).boxed();
+        // An error in the first piece can still be told. A later one breaks the connection.
+        let first = rest.try_next().await.inspect_err(|_| call.reply.clear())?;
+        let rest = rest.inspect_err(|error| tracing::warn!("a download was cut short: {error}"));
+        Ok(keepalive::streamed(futures::stream::iter(first.map(Ok)).chain(rest)))
+    }
+}
+
+/// Applies the conditions and the range of a GET or HEAD, and sets the headers of its response.
+pub async fn open(call: &mut Call, bucket: &Bucket, key: &str, found: Found, part: Option<i32>) -> Result<Content> {
     let object = &found.object;
     call.set("etag", format!("\"{}\"", object.etag));
     call.set("last-modified", format_time(object.modified_ms, TimestampFormat::HttpDate));
-    shown_version(&bucket, object).into_iter().for_each(|id| call.set("x-amz-version-id", id));
+    shown_version(bucket, object).into_iter().for_each(|id| call.set("x-amz-version-id", id));
     if !is_wanted(call, "", object)? {
         // RFC 9110, section 15.4.5: a cache renews its copy with these.
         for name in ["cache-control", "expires"] {
@@ -127,8 +151,9 @@ async fn open(
     let range = call.header("range").filter(|_| !is_stale).and_then(|text| syntax::range(text, object.size));
     let (range, checksum) = select(call, &found, range, part)?;
     let cipher = encryption::open_for_reading(call, object).await?;
-    describe(call, &bucket, key, object)?;
-    if let Some(expiration) = lifecycle::expiration_header(&bucket, key, object).filter(|_| version.is_none()) {
+    describe(call, bucket, key, object)?;
+    let is_latest = || parameter(&call.uri, "versionId").is_none();
+    if let Some(expiration) = lifecycle::expiration_header(bucket, key, object).filter(|_| is_latest()) {
         call.set("x-amz-expiration", expiration);
     }
     if checksum.is_some() && call.header("x-amz-checksum-mode").is_some_and(|it| it.eq_ignore_ascii_case("enabled")) {
@@ -139,24 +164,20 @@ async fn open(
         call.set("content-range", format!("bytes {}-{}/{}", range.start, range.end - 1, object.size));
     }
     let range = range.unwrap_or(0..object.size);
-    Ok((found, range, cipher))
+    Ok(Content { found, range, cipher })
 }
 
 pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObjectOutput> {
-    let (found, range, cipher) =
-        open(call, &input.bucket, &input.key, input.version_id.as_deref(), input.part_number).await?;
-    let content_length = Some((range.end - range.start).cast_signed());
-    let mut rest = call.objects.read(&found, range, cipher).boxed();
-    // An error in the first piece can still be told. A later one breaks the connection.
-    let first = rest.try_next().await.inspect_err(|_| call.reply.clear())?;
-    let rest = rest.inspect_err(|error| tracing::warn!("a download was cut short: {error}"));
-    let body = keepalive::streamed(futures::stream::iter(first.map(Ok)).chain(rest));
-    Ok(GetObjectOutput { body: Some(body), content_length, ..Default::default() })
+    let (bucket, found) = find(call, &input.bucket, &input.key, input.version_id.as_deref()).await?;
+    let content = open(call, &bucket, &input.key, found, input.part_number).await?;
+    let content_length = Some(content.size().cast_signed());
+    Ok(GetObjectOutput { body: Some(content.into_body(call).await?), content_length, ..Default::default() })
 }
 
 pub async fn head_object(call: &mut Call, input: HeadObjectInput) -> Result<HeadObjectOutput> {
-    let (_, range, _) = open(call, &input.bucket, &input.key, input.version_id.as_deref(), input.part_number).await?;
-    Ok(HeadObjectOutput { content_length: Some((range.end - range.start).cast_signed()), ..Default::default() })
+    let (bucket, found) = find(call, &input.bucket, &input.key, input.version_id.as_deref()).await?;
+    let content = open(call, &bucket, &input.key, found, input.part_number).await?;
+    Ok(HeadObjectOutput { content_length: Some(content.size().cast_signed()), ..Default::default() })
 }
 
 pub async fn get_object_attributes(

@@ -6,6 +6,7 @@ pub(crate) mod document;
 pub(crate) mod elements;
 pub mod form;
 pub(crate) mod form_policy;
+pub(crate) mod safeguards;
 pub(crate) mod shares;
 pub(crate) mod subresources;
 pub mod syntax;

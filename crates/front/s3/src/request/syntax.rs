@@ -31,6 +31,8 @@ pub fn range(text: &str, size: u64) -> Option<Range<u64>> {
         is_number.then(|| digits.parse().unwrap_or(u64::MAX))
     };
     match list.trim_matches([' ', '\t', ',']).split_once('-')? {
+        // RFC 9110, section 14.1.3: this selects all of an empty object, which no `Content-Range` can say.
+        ("", count) if size == 0 && number(count)? > 0 => None,
         ("", count) => Some(size.saturating_sub(number(count)?)..size),
         (first, "") => Some(number(first)?.min(size)..size),
         (first, last) => {
@@ -57,6 +59,7 @@ mod tests {
     fn a_range_is_clamped_or_ignored() {
         assert_eq!(range("Bytes= 2-99999999999999999999999,", 9), Some(2..9));
         assert_eq!(range("bytes=-20", 9), Some(0..9));
+        assert_eq!([range("bytes=-8", 0), range("bytes=0-7", 0)], [None, Some(0..0)]);
         ["bytes=-0", "bytes=9-", "bytes=10-12"].iter().for_each(|text| assert_eq!(range(text, 9), Some(9..9)));
         ["bytes=0-1,3-4", "bytes=3-2", "bytes=-", "lines=0-1"].iter().for_each(|text| assert_eq!(range(text, 9), None));
     }

@@ -20,6 +20,7 @@ const CLOCK_SKEW_MAX: i64 = 15 * 60;
 #[derive(Default)]
 pub struct Sender {
     pub user: Option<Arc<User>>,
+    pub access_key: Option<String>,
     /// The policy of the access key.
     pub limits: Option<Policy>,
 }
@@ -40,7 +41,7 @@ impl Sender {
         let limits = key.policy.as_deref().map(Policy::parse_for_key).transpose();
         let secret = key.secret_key.clone();
         let limits = limits.map_err(|error| fail!(InternalError, "the policy of the key is unreadable: {error}"))?;
-        Ok((Self { user, limits }, secret))
+        Ok((Self { user, access_key: Some(access_key.to_owned()), limits }, secret))
     }
 }
 
