@@ -24,7 +24,7 @@ const FOLDER = "a b//../";
 const CONTENT = "<script>alert(1)</script>";
 
 const incidents = [];
-const browser = await launch();
+const browser = await launch("MAP *.web.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1");
 const page = await newPage(browser, incidents);
 const json = async (command) => JSON.parse(await shell(`cairn -o json ${command}`));
 const shows = (words) => page.getByRole("main").getByText(words).first().waitFor();
@@ -93,7 +93,7 @@ async function settingsAndVersions() {
   const left = { versioning: "enabled", lifecycle: [], policy: null, policy_is_public: false };
   const { encryption, object_lock, public_access_block, anyone_can_read, anyone_can_write, ...rest } =
     await json("s3 bucket get-config files");
-  assert.deepEqual(rest, left);
+  assert.deepEqual(rest, { ...left, website: null, website_hosts: [] });
   assert.deepEqual([encryption, object_lock, anyone_can_read, anyone_can_write], [null, null, false, false]);
   assert.ok(!Object.values(public_access_block).includes(true));
 
@@ -160,6 +160,47 @@ async function protection() {
   assert.ok(!Object.values(public_access_block).includes(false));
 }
 
+async function website() {
+  const statement = { Effect: "Allow", Principal: "*", Action: "s3:GetObject", Resource: "arn:aws:s3:::site/*" };
+  await shell(`set -e; cd "$CAIRN_QUICKSTART_DIR"; mkdir -p site/blog
+    echo '<h1>Home</h1><a href="blog">Blog</a>' > site/index.html
+    echo '<link rel="stylesheet" href="style.css"><h1>Blog</h1>' > site/blog/index.html
+    echo 'h1 { color: rgb(1, 2, 3) }' > site/blog/style.css
+    echo '<h1>Lost</h1>' > site/404.html
+    cairn s3 bucket create site --owner ann
+    cairn s3 object upload --recursive site '' site
+    cairn s3 bucket set-public-access site allowed
+    echo '${JSON.stringify({ Statement: statement })}' | cairn s3 bucket set-policy site -`);
+  await page.goto(`${API}/s3`);
+  await act(page, "Add website host", { Host: "*.web.test" });
+  await check();
+  await page.goto(`${API}/s3/buckets/site/settings`);
+  await act(page, "Edit website", { "Error document": "404.html" });
+  await act(page, "Add redirect", { "Keys that start with": "news/", With: "blog/" });
+  for (const words of ["site.web.test", "/news/*"]) await shows(words);
+  await check();
+
+  const site = `http://site.web.test:${new URL((await json("s3 status")).gateways[0].endpoint).port}`;
+  const visitor = await newPage(browser, []);
+  const visit = async (path) => {
+    const response = await visitor.goto(site + path);
+    return [response.status(), new URL(visitor.url()).pathname, await visitor.locator("h1").textContent()];
+  };
+  assert.deepEqual(await visit("/"), [200, "/", "Home"]);
+  assert.deepEqual(await visit("/blog"), [200, "/blog/", "Blog"]);
+  assert.equal(await visitor.locator("h1").evaluate((title) => getComputedStyle(title).color), "rgb(1, 2, 3)");
+  assert.deepEqual(await visit("/news/"), [200, "/blog/", "Blog"]);
+  assert.deepEqual(await visit("/nowhere"), [404, "/nowhere", "Lost"]);
+
+  await act(page, "Delete redirect 1");
+  assert.deepEqual((await json("s3 bucket get-config site")).website.rules, []);
+  await act(page, "Remove website");
+  assert.deepEqual(await visit("/nowhere"), [404, "/nowhere", "404 Not Found"]);
+  await page.goto(`${API}/s3`);
+  await act(page, "Remove *.web.test");
+  await shows("No website hosts");
+}
+
 async function policies() {
   await shell("cairn policy create old --keep daily=3 --tag old");
   const session = await page.context().newCDPSession(page);
@@ -183,7 +224,7 @@ async function policies() {
 }
 
 try {
-  for (const step of [objects, settingsAndVersions, paging, folders, protection, policies]) await step();
+  for (const step of [objects, settingsAndVersions, paging, folders, protection, website, policies]) await step();
   assert.deepEqual(incidents, []);
 } catch (error) {
   console.error(`${page.url()} shows:\n${await page.locator("body").innerText()}`);

@@ -30,6 +30,7 @@ await shell(`set -e
   printf %s "$RULES" | cairn s3 bucket set-lifecycle odd -
   echo x | cairn s3 object upload odd key -
   cairn s3 object set odd key --tag "customer=$ODD"
+  cairn s3 bucket set-website odd --error "$ODD"
   cairn s3 bucket set-encryption odd AES256
   cairn s3 bucket set-object-lock odd --mode governance --days 1 --yes`);
 
@@ -58,6 +59,7 @@ const FORMS = [
   ["/s3/buckets", ["Owner of odd"]],
   [`${BUCKET}/settings`, ["Edit odd"], { "Days until objects expire": "31" }, `${BUCKET}/settings`],
   [`${BUCKET}/settings`, ["Edit policy"]],
+  [`${BUCKET}/settings`, ["Edit website"], { "Index document": "home.html" }, `${BUCKET}/settings`],
   [`${BUCKET}/settings`, ["Edit encryption"]],
   [`${BUCKET}/settings`, ["Edit retention"]],
   [BUCKET, ["Details of key", "Edit tags"]],

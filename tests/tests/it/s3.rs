@@ -16,6 +16,7 @@ mod secrets;
 mod sharing;
 mod splitting;
 mod tools;
+mod website;
 
 use cairn_s3::signer::Signer;
 use cairn_tests::cluster::Cluster;

@@ -2,7 +2,7 @@
 //! to run.
 
 use crate::catalog::{
-    BUCKETS, Bucket, Catalog, GatewaySettings, KEYS, Key, KeyOwner, Quota, RateLimits, SETTINGS, USERS, User, View,
+    BUCKETS, Bucket, Catalog, GatewaySettings, KEYS, Key, KeyOwner, Quota, RateLimits, USERS, User, View,
     check_bucket_name,
 };
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
@@ -145,6 +145,9 @@ pub struct Status {
     /// Whether the gateways log each request.
     #[schema(required = false)]
     pub access_log: bool,
+    /// The hosts of websites. `*.DOMAIN` serves each bucket as `BUCKET.DOMAIN`, and another name the bucket so named.
+    #[schema(required = false)]
+    pub website_hosts: Vec<String>,
 }
 
 /// A change of limits. An absent field stays as it is, and zero removes the limit.
@@ -377,8 +380,11 @@ impl Catalog {
     /// Switches the access log of all gateways, from their next request on.
     #[boxed]
     pub async fn set_access_log(&self, access_log: bool) -> Result<(), Error> {
-        let batch = &self.audit.clone().put(SETTINGS, &GatewaySettings { access_log });
-        self.change(move |_| async move { Ok((Some(batch.clone()), ())) }).await
+        let switch = |settings: &mut GatewaySettings| {
+            settings.access_log = access_log;
+            Ok(())
+        };
+        self.change_settings(&switch).await
     }
 
     /// Deletes a user who owns no bucket. With `id`, only that one.
@@ -585,7 +591,7 @@ impl Catalog {
         }
         let users = view.users().await?.len();
         let buckets = view.buckets().await?;
-        let access_log = view.settings().await?.access_log;
+        let GatewaySettings { access_log, website_hosts } = view.settings().await?.clone();
         let owners = node::assign(indexes.len(), &gateways);
         let describe = |gateway: &crate::catalog::Gateway| GatewayInfo {
             host: gateway.host.clone(),
@@ -603,6 +609,7 @@ impl Catalog {
             replicas: settings.redundancy.map(|it| it.to_string()),
             shards_converting,
             access_log,
+            website_hosts: website_hosts.into_iter().collect(),
             users,
             buckets: buckets.len(),
             usage: buckets.iter().filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),

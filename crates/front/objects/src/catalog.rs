@@ -19,7 +19,7 @@ use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::{MdsError, MdsRequest, ask};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -132,9 +132,12 @@ impl RateLimits {
 }
 
 /// The settings that all gateways share.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct GatewaySettings {
     pub access_log: bool,
+    /// See [`crate::website_hosts`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub website_hosts: BTreeSet<String>,
 }
 
 /// A key pair. Signatures are verified with the secret itself, so it cannot be stored as a hash.
@@ -319,12 +322,12 @@ impl View {
         Ok(self.remember(prefix.to_owned(), all))
     }
 
-    pub async fn settings(&self) -> Result<GatewaySettings, Error> {
+    pub async fn settings(&self) -> Result<&GatewaySettings, Error> {
         if let Some(settings) = self.settings.get() {
-            return Ok(*settings);
+            return Ok(settings);
         }
         let stored = self.store.get::<GatewaySettings>(SETTINGS).await?;
-        Ok(*self.settings.get_or_init(|| stored.map(|stored| stored.value).unwrap_or_default()))
+        Ok(self.settings.get_or_init(|| stored.map(|stored| stored.value).unwrap_or_default()))
     }
 
     /// The bucket with this name.
@@ -670,6 +673,7 @@ mod tests {
         keeps::<RootKey>(&format!(r#"{{"key":[{}7]}}"#, "7,".repeat(31)));
         keeps::<RateLimits>(r#"{"requests":100,"bandwidth":null}"#);
         keeps::<GatewaySettings>(r#"{"access_log":true}"#);
+        keeps::<GatewaySettings>(r#"{"access_log":false,"website_hosts":["*.sites.example.net"]}"#);
         keeps::<KeyOwner>(r#"{"user":"02"}"#);
         keeps::<Purge>(r#"{"bucket":3}"#);
         keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);

@@ -33,6 +33,7 @@ mod scheme;
 mod shard;
 mod shard_map;
 mod splits;
+pub mod website_hosts;
 
 pub use access_keys::NewKey;
 pub use body::{Body, BodyWriter, Export, Import, Version};

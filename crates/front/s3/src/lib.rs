@@ -33,6 +33,7 @@ mod server;
 mod service;
 mod signatures;
 pub mod signer;
+mod website;
 
 pub use server::{Options, serve};
 

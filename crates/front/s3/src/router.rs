@@ -11,6 +11,7 @@ use crate::request::elements::NewElements;
 use crate::request::safeguards;
 use crate::service::text_of;
 use crate::{keepalive, ops};
+use cairn_objects::catalog::GatewaySettings;
 use hyper::http::Extensions;
 use hyper::{Method, Request, Response, Uri};
 use s3s::host::{S3Host, VirtualHost};
@@ -24,11 +25,27 @@ const COPY_SOURCE: &str = "x-amz-copy-source";
 #[derive(Clone)]
 pub struct Domains(pub Vec<String>);
 
+/// The name in a `Host` header.
+fn host_name(host: &str) -> String {
+    host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase()
+}
+
 impl Domains {
     pub fn bucket_of(&self, host: &str) -> Option<String> {
-        let host = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
+        let host = host_name(host);
         let buckets = self.0.iter().filter_map(|domain| host.strip_suffix(domain.as_str())?.strip_suffix('.'));
         buckets.min_by_key(|bucket| bucket.len()).filter(|_| !self.0.contains(&host)).map(str::to_owned)
+    }
+
+    /// The bucket whose website has this host. If the API has it too, the longer domain wins, and in a tie the API.
+    pub fn website_of(&self, host: &str, settings: &GatewaySettings) -> Option<String> {
+        let host = host_name(host);
+        let host = host.trim_end_matches('.');
+        let site = settings.site_of(host)?;
+        let has_host =
+            |domain: &str| host.strip_suffix(domain).is_some_and(|start| start.is_empty() || start.ends_with('.'));
+        let is_api = self.0.iter().any(|domain| domain.len() >= site.domain.len() && has_host(domain));
+        (!is_api).then(|| site.bucket.to_owned())
     }
 }
 
@@ -126,6 +143,19 @@ mod tests {
         assert_eq!(domains.bucket_of("A.b.S3.example.com:9000").as_deref(), Some("a.b"));
         for host in ["s3.example.com", "example.com:80", "localhost:9000", "otherexample.com"] {
             assert_eq!(domains.bucket_of(host), None, "{host}");
+        }
+    }
+
+    #[test]
+    fn no_website_takes_a_name_of_the_api() {
+        let domains = Domains(vec!["s3.example.com".into()]);
+        let hosts = ["*.example.com", "s3.example.com", "*.s3.example.com", "*.web.s3.example.com"];
+        let settings = GatewaySettings { access_log: false, website_hosts: hosts.map(str::to_owned).into() };
+        for host in ["Blog.example.com.:9000", "blog.web.s3.example.com"] {
+            assert_eq!(domains.website_of(host, &settings).as_deref(), Some("blog"), "{host}");
+        }
+        for host in ["s3.example.com", "blog.s3.example.com:443", "10.0.0.1:9000"] {
+            assert_eq!(domains.website_of(host, &settings), None, "{host}");
         }
     }
 }

@@ -9,7 +9,8 @@ use crate::request::body::Payload;
 use crate::request::shares::Shares;
 use crate::request::{document, form_policy, safeguards};
 use crate::router::{Domains, Router};
-use crate::{cors, documents, history, ops, signatures};
+use crate::signatures::Sender;
+use crate::{cors, documents, history, ops, signatures, website};
 use cairn_env_real::panics::isolate_future;
 use cairn_listen::http::{CONNECTIONS_MAX, Client};
 use cairn_objects::Objects;
@@ -153,13 +154,17 @@ impl Service {
     ) -> Result<Response<Body>> {
         let (request, body) = request.into_parts();
         let body = Body::http_body_unsync(MeteredBody::new(body.into(), Arc::clone(exchange), Direction::Received));
-        let in_host = header(&request.headers, "host").and_then(|host| self.domains.bucket_of(host));
+        // From here on the request sees every change of users and buckets that preceded it.
+        let view = self.objects.catalog().recent().await?;
+        let settings = view.settings().await?;
+        let host = header(&request.headers, "host").unwrap_or_default();
+        let site = self.domains.website_of(host, settings);
+        let is_website = site.is_some();
+        let in_host = site.or_else(|| self.domains.bucket_of(host));
         let path = percent_encoding::percent_decode_str(request.uri.path()).decode_utf8_lossy().into_owned();
         let path = path.get(1..).unwrap_or_default();
         let (bucket, key) = in_host.as_deref().map(|it| (it, path)).or(path.split_once('/')).unwrap_or((path, ""));
-        // From here on the request sees every change of users and buckets that preceded it.
-        let view = self.objects.catalog().recent().await?;
-        if view.settings().await?.access_log {
+        if settings.access_log {
             exchange.log(self.access_log.begin(&request, peer, bucket, key));
         }
         if request.method == Method::OPTIONS || request.headers.contains_key(names::ORIGIN) {
@@ -168,6 +173,13 @@ impl Service {
             if request.method == Method::OPTIONS {
                 return Ok(with_status(StatusCode::OK));
             }
+        }
+        if is_website {
+            let visit = async {
+                exchange.admit(&self.objects, &self.accounts, &Sender::default(), bucket).await?;
+                website::answer(&self.objects, &request, peer, bucket, key, exchange).await
+            };
+            return Ok(Box::pin(visit).await.unwrap_or_else(|failure| website::error_page(&failure)));
         }
         if is_form(&request) && key.is_empty() {
             return Box::pin(self.answer_form(request, body, peer, bucket, exchange)).await;

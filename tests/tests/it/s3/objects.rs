@@ -17,6 +17,7 @@ fn objects_are_the_same_through_any_gateway() {
     bucket_deletion(&a, &b);
     object_lock(&a);
     inputs::are_read_back(&a, &b);
+    website::is_served(&cluster, &a, &b);
     // The other gateway takes over all shards, and its days are short.
     assert!(cluster.stop_by_hand("s3").success());
     poll("one gateway is left", HANGS, || {

@@ -52,6 +52,8 @@ impl S3 {
         let rule =
             "<Filter><Prefix>a/</Prefix></Filter><Status>Enabled</Status><Expiration><Days>9</Days></Expiration>";
         put("?lifecycle", &[], &format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"));
+        let index = "<IndexDocument><Suffix>index.html</Suffix></IndexDocument>";
+        put("?website", &[], &format!("<WebsiteConfiguration>{index}</WebsiteConfiguration>"));
         let resource = format!("arn:aws:s3:::{bucket}/a/*");
         let statement =
             serde_json::json!({"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource});
@@ -80,7 +82,7 @@ impl S3 {
                 lines.push(format!("{key} {id}{query}: {} {content:?}", reply.status));
             }
         }
-        for setting in ["versioning", "object-lock", "cors", "tagging", "policy"] {
+        for setting in ["versioning", "object-lock", "cors", "tagging", "policy", "website"] {
             lines.push(self.get(&format!("/{bucket}?{setting}")).ok().text().replace(&format!(":::{bucket}/"), ":::/"));
         }
         lines

@@ -13,6 +13,7 @@ import { BucketPage, inBucket } from "./BucketPage";
 import { Lifecycle } from "./Lifecycle";
 import { Encryption, ObjectLock, PublicAccess } from "./protection";
 import { POLLED, type Settings, exposureOf, seenSettings, useSettings } from "./shared";
+import { Website } from "./Website";
 
 interface Props {
   name: string;
@@ -42,6 +43,7 @@ function Panels({ name }: { name: string }) {
           <ObjectLock name={name} settings={settings} />
           <Encryption name={name} settings={settings} />
           <PublicAccess name={name} settings={settings} />
+          <Website name={name} settings={settings} />
           <Lifecycle name={name} settings={settings} />
           <Policy name={name} settings={settings} />
         </>

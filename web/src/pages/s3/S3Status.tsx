@@ -9,6 +9,7 @@ import { TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { POLLED, S3Tabs, TITLE } from "./shared";
+import { WebsiteHosts } from "./WebsiteHosts";
 
 const SHARDS_MAX = 128;
 
@@ -161,6 +162,7 @@ export function S3Status() {
           )}
         </Loaded>
       </Panel>
+      {status.data?.website_hosts && <WebsiteHosts hosts={status.data.website_hosts} />}
     </Page>
   );
 }

@@ -6,6 +6,7 @@ mod objects;
 mod properties;
 mod serve;
 mod settings;
+mod website;
 
 pub use keys::NewKeyArgs;
 
@@ -46,7 +47,7 @@ pub enum S3Command {
     /// Shows the gateways, their shards and the sums of the store.
     #[command(add = Facts::READS)]
     Status,
-    /// Sets how objects are protected, or switches the access log. Existing objects are converted while in use.
+    /// Sets how objects are protected, the access log or the hosts of websites. Objects are converted while in use.
     #[command(group(clap::ArgGroup::new("scheme").required(true)))]
     #[command(add = Facts::changes("PATCH /s3", Destroys::Nothing))]
     Set {
@@ -59,6 +60,12 @@ pub enum S3Command {
         /// Whether each gateway logs its requests to a file on its host.
         #[arg(long, value_name = "SWITCH", group = "scheme", value_parser = ["on", "off"])]
         access_log: Option<String>,
+        /// Serves each bucket's website as `BUCKET.DOMAIN` for `*.DOMAIN`. Another name serves the bucket so named.
+        #[arg(long, value_name = "HOST", group = "scheme")]
+        add_website_host: Option<String>,
+        /// Stops serving websites under this name.
+        #[arg(long, value_name = "HOST", group = "scheme")]
+        remove_website_host: Option<String>,
     },
     /// Raises the number of shards, so that more gateways have one. They split one at a time while they are in use.
     #[command(add = Facts::changes("PATCH /s3", Destroys::Nothing))]
@@ -256,21 +263,17 @@ pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
     match command {
         S3Command::Serve(args) => serve::run(context, args).map(Report::from),
         S3Command::Status => Ok(Report::new(with_catalog(context, async |it| it.status().await)?, print_status)),
-        S3Command::Split { shards } => {
-            let split = async |it: &Catalog| {
-                it.set_shards(*shards).await?;
-                it.status().await
-            };
-            Ok(Report::new(with_catalog(context, split)?, print_status))
-        }
+        S3Command::Split { shards } => change_store(context, async |it| it.set_shards(*shards).await),
         S3Command::Set { access_log: Some(switch), .. } => {
-            let set = async |catalog: &Catalog| {
-                catalog.set_access_log(switch == "on").await?;
-                catalog.status().await
-            };
-            Ok(Report::new(with_catalog(context, set)?, print_status))
+            change_store(context, async |it| it.set_access_log(switch == "on").await)
         }
-        S3Command::Set { encoding, replicas, access_log: None } => {
+        S3Command::Set { add_website_host: Some(host), .. } => {
+            change_store(context, async |it| it.add_website_host(host).await)
+        }
+        S3Command::Set { remove_website_host: Some(host), .. } => {
+            change_store(context, async |it| it.remove_website_host(host).await)
+        }
+        S3Command::Set { encoding, replicas, .. } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
             let root = context.block_on(async |client| Ok(Protection::of_inode(&client, InodeId::ROOT).await?))?;
             let set = async |it: &Catalog| {
@@ -296,6 +299,18 @@ pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
         S3Command::Bucket(command) => bucket(context, command),
         S3Command::Object(command) => objects::run(context, command),
     }
+}
+
+/// Makes a change, and shows the store.
+fn change_store(
+    context: &Context,
+    change: impl AsyncFnOnce(&Catalog) -> Result<(), cairn_service::Error>,
+) -> Result<Report> {
+    let change_and_show = async |catalog: &Catalog| {
+        change(catalog).await?;
+        catalog.status().await
+    };
+    Ok(Report::new(with_catalog(context, change_and_show)?, print_status))
 }
 
 /// The keys of all users, each with the name of its user.
@@ -521,6 +536,7 @@ fn print_status(status: Status) {
         ("objects", status.usage.objects.to_string()),
         ("size", size_text(status.usage.bytes)),
         ("access log", if status.access_log { "on" } else { "off" }.to_owned()),
+        ("websites", list_text(status.website_hosts)),
     ]);
     println!();
     if status.gateways.is_empty() {

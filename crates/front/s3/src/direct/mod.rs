@@ -14,6 +14,7 @@ mod protection;
 mod rules;
 mod settings;
 mod upload;
+mod website;
 
 pub use amazon::AmazonLifecycle;
 pub use folder::{Folder, FolderDeletion, FolderSummary};
@@ -24,6 +25,7 @@ pub use protection::{Encryption, ObjectLock, PublicAccessBlock, RetentionMode};
 pub use rules::{Rule, RuleTag};
 pub use settings::Settings;
 pub use upload::{NewObject, StoredObject};
+pub use website::{RedirectRule, Website};
 
 use crate::call::{Call, Peer};
 use crate::error::Failure;

@@ -1,7 +1,7 @@
 //! The versioning, lifecycle rules and policy of a bucket. No gateway needs to run.
 
 use super::protection::{self, Encryption, ObjectLock, PublicAccessBlock};
-use super::{BucketAccess, Result, Rule};
+use super::{BucketAccess, Result, Rule, Website};
 use crate::controls;
 use crate::documents::{self, POLICY};
 use crate::ops::buckets;
@@ -23,6 +23,11 @@ pub struct Settings {
     pub policy: Option<String>,
     /// The policy allows something to everyone.
     pub policy_is_public: bool,
+    /// Its website, if it is one.
+    pub website: Option<Website>,
+    /// The host names that lead to its website, also while it has none.
+    #[schema(required = false)]
+    pub website_hosts: Vec<String>,
     /// The encryption of new objects.
     pub encryption: Option<Encryption>,
     /// Its object lock, if it has one.
@@ -62,7 +67,8 @@ impl Settings {
 impl BucketAccess {
     /// The present settings. No policy hides them, so that a wrong one can be seen.
     pub async fn settings(&self) -> Result<Settings> {
-        let bucket = self.call().await?.find_bucket(&self.bucket).await?;
+        let call = self.call().await?;
+        let bucket = call.find_bucket(&self.bucket).await?;
         let rules = documents::get::<BucketLifecycleConfiguration>(&bucket)?.unwrap_or_default().rules;
         let (anyone_can_read, anyone_can_write) = protection::exposure(&bucket)?;
         Ok(Settings {
@@ -70,6 +76,8 @@ impl BucketAccess {
             lifecycle: rules.iter().map(Rule::from_s3).collect(),
             policy: bucket.documents.get(POLICY).cloned(),
             policy_is_public: controls::policy_of(&bucket)?.is_some_and(|policy| policy.is_public()),
+            website: Website::of(&bucket)?,
+            website_hosts: call.view.settings().await?.hosts_of(&bucket.name),
             encryption: Encryption::of(&bucket)?,
             object_lock: ObjectLock::of(&bucket)?,
             public_access_block: PublicAccessBlock::of(&bucket),

@@ -45,6 +45,7 @@ pub struct Exchange {
     entry: OnceLock<Entry>,
     status: OnceLock<StatusCode>,
     is_throttled: AtomicBool,
+    is_always_billed: AtomicBool,
     received: AtomicU64,
     sent: AtomicU64,
 }
@@ -64,6 +65,7 @@ impl Exchange {
             entry: OnceLock::new(),
             status: OnceLock::new(),
             is_throttled: AtomicBool::new(false),
+            is_always_billed: AtomicBool::new(false),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
         })
@@ -118,6 +120,11 @@ impl Exchange {
         self.is_throttled.load(Relaxed)
     }
 
+    /// For the error document of a website, which is an object of any size.
+    pub fn bill_despite_status(&self) {
+        self.is_always_billed.store(true, Relaxed);
+    }
+
     /// Counts the request, now that its response begins.
     pub fn answer(&self, status: StatusCode) {
         self.status.get_or_init(|| status);
@@ -137,6 +144,7 @@ impl Exchange {
     fn billed_payer(&self) -> Option<&Payer> {
         let payer = self.payer.get()?;
         let is_billed = match self.status.get() {
+            _ if self.is_always_billed.load(Relaxed) => true,
             Some(status) if status.is_server_error() || *status == StatusCode::FORBIDDEN => false,
             Some(status) if !status.is_client_error() => true,
             _ => payer.signer.is_some(),

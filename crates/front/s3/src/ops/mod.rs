@@ -17,6 +17,7 @@ pub use write::post_object;
 use crate::call::{Call, set};
 use crate::error::{Failure, Result};
 use crate::router::Handover;
+use crate::website::configuration as website;
 use cairn_objects::model::{Object, Which};
 use s3s::dto::*;
 use s3s::{S3Request, S3Response, S3Result};
@@ -102,6 +103,9 @@ operations! {
     buckets::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     buckets::get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput;
     buckets::put_object_lock_configuration(PutObjectLockConfigurationInput) -> PutObjectLockConfigurationOutput;
+    website::get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput;
+    website::put_bucket_website(PutBucketWebsiteInput) -> PutBucketWebsiteOutput;
+    website::delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput;
     protection::get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput;
     protection::put_bucket_ownership_controls(PutBucketOwnershipControlsInput) -> PutBucketOwnershipControlsOutput;
     protection::delete_bucket_ownership_controls(DeleteBucketOwnershipControlsInput)
@@ -119,8 +123,6 @@ operations! {
     unset::get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
         -> GetBucketNotificationConfigurationOutput;
     unset::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
-    unset::get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput;
-    unset::delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput;
     unset::get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput;
     unset::delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput;
     unset::get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput)

@@ -30,10 +30,6 @@ unset! {
     get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput:
         "GetBucketRequestPayment",
         Ok(GetBucketRequestPaymentOutput { payer: Some(Payer::from_static(Payer::BUCKET_OWNER)) });
-    get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput:
-        "GetBucketWebsite", Err(not_set("NoSuchWebsiteConfiguration"));
-    delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput:
-        "DeleteBucketWebsite", empty();
     get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput:
         "GetReplicationConfiguration", Err(not_set("ReplicationConfigurationNotFoundError"));
     delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput:

@@ -78,7 +78,7 @@ impl Applier<'_> {
             Action::StoreScheme => self.store_scheme(typed(record)?).await,
             Action::S3Settings => {
                 let settings: cairn_objects::catalog::GatewaySettings = typed(record)?;
-                buckets(local).set_access_log(settings.access_log).await?;
+                buckets(local).restore_settings(&settings).await?;
                 Ok(None)
             }
             Action::S3User => {

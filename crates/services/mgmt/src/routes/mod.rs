@@ -43,6 +43,7 @@ mod s3;
 mod s3_folders;
 pub(crate) mod s3_objects;
 mod s3_settings;
+mod s3_website;
 mod server_changes;
 mod servers;
 mod services;
@@ -135,6 +136,7 @@ fn api() -> OpenApiRouter<App> {
         s3_objects::routes,
         s3_folders::routes,
         s3_settings::routes,
+        s3_website::routes,
     ];
     OpenApiRouter::new().nest(BASE, areas.iter().fold(OpenApiRouter::new(), |all, area| all.merge(area())))
 }

@@ -38,6 +38,12 @@ struct S3StoreUpdate {
     /// Whether each gateway logs its requests to a file on its host.
     #[schema(example = json!(null))]
     access_log: Option<bool>,
+    /// Serves each bucket's website as `BUCKET.DOMAIN` for `*.DOMAIN`. Another name serves the bucket so named.
+    #[schema(example = json!(null))]
+    add_website_host: Option<String>,
+    /// Stops serving websites under this name.
+    #[schema(example = json!(null))]
+    remove_website_host: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -136,30 +142,34 @@ async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
 
 /// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
 ///
-/// Or has the gateways split shards; `shards` rises to `shards_wanted`. Or switches the access log.
+/// Or has the gateways split shards; `shards` rises to `shards_wanted`. Or switches the access log, or changes the
+/// hosts of websites.
 #[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("access_log encoding replicas")
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("access_log add_website_host encoding remove_website_host replicas")
         .deed("change", "the S3 store")))))]
 async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
     let catalog = catalog(&app);
-    let scheme = match (new.encoding, new.replicas, new.shards, new.access_log) {
-        (None, None, None, Some(is_on)) => {
-            catalog.set_access_log(is_on).await?;
-            return Ok(Json(catalog.status().await?));
-        }
-        (None, None, Some(shards), None) => {
-            catalog.set_shards(shards).await?;
-            return Ok(Json(catalog.status().await?));
-        }
-        (Some(text), None, None, None) => {
-            text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}"))
-        }
-        (None, Some(text), None, None) => {
-            text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}"))
-        }
-        _ => Err("give either `encoding` or `replicas`, or `shards` alone, or `access_log` alone".to_owned()),
-    };
-    catalog.set_scheme(scheme.map_err(Problem::invalid)?).await?;
+    let texts = [&new.encoding, &new.replicas, &new.add_website_host, &new.remove_website_host].map(Option::is_some);
+    let fields = texts.into_iter().chain([new.shards.is_some(), new.access_log.is_some()]);
+    if fields.filter(|is_given| *is_given).count() != 1 {
+        return Err(Problem::invalid("give either `encoding` or `replicas`, or one of the other fields alone"));
+    }
+    if let Some(text) = new.encoding {
+        let encoding = text.parse().map_err(|error| Problem::invalid(format!("encoding: {error}")))?;
+        catalog.set_scheme(Scheme::Encoding(encoding)).await?;
+    } else if let Some(text) = new.replicas {
+        let replicas = text.parse().map_err(|error| Problem::invalid(format!("replicas: {error}")))?;
+        catalog.set_scheme(Scheme::Replicas(replicas)).await?;
+    } else if let Some(shards) = new.shards {
+        catalog.set_shards(shards).await?;
+    } else if let Some(is_on) = new.access_log {
+        catalog.set_access_log(is_on).await?;
+    } else if let Some(host) = new.add_website_host {
+        catalog.add_website_host(&host).await?;
+    } else if let Some(host) = new.remove_website_host {
+        catalog.remove_website_host(&host).await?;
+    }
     Ok(Json(catalog.status().await?))
 }
 

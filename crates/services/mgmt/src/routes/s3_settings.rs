@@ -52,7 +52,7 @@ fn exposure(before: &Settings, after: &Settings) -> Exposure {
     after.exposure_note(before).map(|note| Extension(Note(note)))
 }
 
-/// Shows the versioning, lifecycle rules, policy, encryption, object lock and public access of a bucket.
+/// Shows the versioning, lifecycle rules, policy, website, encryption, object lock and public access of a bucket.
 ///
 /// It needs the role admin.
 #[utoipa::path(get, path = "/s3/buckets/{name}/settings", tag = "s3", params(("name" = String, Path)),

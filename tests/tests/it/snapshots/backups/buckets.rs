@@ -46,16 +46,23 @@ fn check_configuration(cluster: &Cluster, target: &Path) {
     };
     poll("the agent has saved it", HANGS, || states().contains(&"configuration covered".to_owned()).then_some(()));
     assert!(states().contains(&"bucket uncovered".to_owned()));
-    for line in ["user create leaver", "key create leaver --read-only", "user disable leaver"] {
+    for line in [
+        "user create leaver",
+        "key create leaver --read-only",
+        "user disable leaver",
+        "set --add-website-host *.web.test",
+    ] {
         done(cluster, &format!("s3 {line}"));
     }
     let user = json(cluster, "s3 user show leaver");
     let id = text(&json(cluster, "backup configuration save")["id"]);
     done(cluster, "s3 user delete leaver");
+    done(cluster, "s3 set --remove-website-host *.web.test");
     let recover = format!("backup recover-site {} --key-file {secret} --configuration {id}", target.display());
     refused(cluster, &recover, 1, "this cluster holds data");
     done(cluster, &format!("{recover} --force --skip data"));
     assert_eq!(json(cluster, "s3 user show leaver"), user);
+    assert_eq!(json(cluster, "s3 status")["website_hosts"][0], "*.web.test");
 }
 
 fn back_up_new_metadata(cluster: &Cluster, s3: &S3) {

@@ -12,21 +12,27 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// The types that a browser needs to show a file. Any other file gets the gateway's default.
-const MEDIA_TYPES: [(&str, &str); 14] = [
+const MEDIA_TYPES: [(&str, &str); 20] = [
     ("css", "text/css"),
     ("csv", "text/csv"),
     ("gif", "image/gif"),
+    ("htm", "text/html"),
     ("html", "text/html"),
+    ("ico", "image/x-icon"),
     ("jpeg", "image/jpeg"),
     ("jpg", "image/jpeg"),
     ("js", "text/javascript"),
     ("json", "application/json"),
+    ("mjs", "text/javascript"),
     ("mp4", "video/mp4"),
     ("pdf", "application/pdf"),
     ("png", "image/png"),
     ("svg", "image/svg+xml"),
     ("txt", "text/plain"),
+    ("wasm", "application/wasm"),
     ("webp", "image/webp"),
+    ("woff2", "font/woff2"),
+    ("xml", "application/xml"),
 ];
 
 /// What a command has done with the objects of a folder.

@@ -2,7 +2,7 @@
 
 use super::objects::with_bucket;
 use super::properties::{encryption_text, mode_text};
-use super::{print_fields, versioning_text};
+use super::{print_fields, versioning_text, website};
 use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
@@ -33,7 +33,7 @@ pub struct DocumentArgs {
 /// Commands for the settings of a bucket.
 #[derive(Subcommand, Debug)]
 pub enum SettingsCommand {
-    /// Shows the versioning, lifecycle rules, policy, encryption, object lock and public access of a bucket.
+    /// Shows the versioning, lifecycle rules, policy, website, encryption, object lock and public access of a bucket.
     #[command(add = Facts::READS)]
     GetConfig {
         /// The name of the bucket.
@@ -60,6 +60,9 @@ pub enum SettingsCommand {
     /// Replaces the policy of a bucket.
     #[command(add = Facts::changes("PUT /s3/buckets/{name}/policy", Destroys::Nothing))]
     SetPolicy(DocumentArgs),
+    /// Makes a bucket a website, which shows its public objects. It changes only what is named.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/website", Destroys::Nothing))]
+    SetWebsite(website::WebsiteArgs),
     /// Sets the encryption of the new objects of a bucket.
     #[command(add = Facts::changes("PUT /s3/buckets/{name}/encryption", Destroys::Nothing))]
     SetEncryption {
@@ -115,6 +118,7 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
             let policy = read(args)?;
             change_access(context, &args.bucket, async |it| it.set_policy(policy).await)
         }
+        SettingsCommand::SetWebsite(args) => website::set(context, args),
         SettingsCommand::SetEncryption { algorithm, key: Some(_), .. } if algorithm != "aws:kms" => {
             Err(usage("--key is for aws:kms"))
         }
@@ -145,7 +149,8 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
         }
     }?;
     let warning = settings.exposure().map(|what| format!("this bucket is public: {what}"));
-    Ok(Report::new(settings, print).remarks("warning", warning))
+    let steps = website::missing_steps(&settings);
+    Ok(Report::new(settings, print).remarks("warning", warning).remarks("note", steps))
 }
 
 /// Makes a change, and tells the audit log what it means for public access.
@@ -192,6 +197,7 @@ fn print(settings: Settings) {
         ("object lock", lock),
         ("public", settings.exposure().unwrap_or(if is_blocked { "blocked" } else { "no" }).to_owned()),
     ]);
+    website::print(&settings);
     for rule in &settings.lifecycle {
         let mut fields = serde_json::to_value(rule).expect("a rule is JSON");
         fields.as_object_mut().into_iter().for_each(|all| all.retain(|_, it| !it.is_null() && *it != false));
