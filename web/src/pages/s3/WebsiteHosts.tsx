@@ -1,6 +1,7 @@
 // The host names under which the gateways serve websites.
 
 import { api, call } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { TextField, useField } from "../../ui/fields";
@@ -30,22 +31,23 @@ function AddHost() {
   );
 }
 
-function RemoveHost({ host }: { host: string }) {
+function RemoveHost({ host, hosts }: { host: string; hosts: string[] }) {
   return (
     <ActionDialog
       title={`Remove ${host}`}
       submit="Remove"
       loses="Visitors no longer reach a website under this name."
       command={cairn("s3 set", [], { "remove-website-host": host })}
-      run={async () => {
-        await call(api.PATCH("/s3", { body: { remove_website_host: host } }));
+      seen={seenAt("/s3", { website_hosts: hosts }, "website_hosts")}
+      run={async (headers) => {
+        await call(api.PATCH("/s3", { body: { remove_website_host: host }, headers }));
         return `Removed ${host}.`;
       }}
     />
   );
 }
 
-const COLUMNS: Columns<string> = [
+const columnsOf = (hosts: string[]): Columns<string> => [
   { title: "Host", cell: (host) => <code>{host}</code> },
   {
     title: "Serves",
@@ -56,7 +58,7 @@ const COLUMNS: Columns<string> = [
     kind: "actions",
     width: 100,
     cell: (host) => (
-      <Action needs="admin" danger label={`Remove ${host}`} dialog={<RemoveHost host={host} />}>
+      <Action needs="admin" danger label={`Remove ${host}`} dialog={<RemoveHost host={host} hosts={hosts} />}>
         Remove
       </Action>
     ),
@@ -72,7 +74,7 @@ export function WebsiteHosts({ hosts }: { hosts: string[] }) {
   const empty = <Empty title="No website hosts">Buckets answer as websites only under these names.</Empty>;
   return (
     <Panel title="Website hosts" aside={add}>
-      <Table label="Website hosts" columns={COLUMNS} rows={hosts} rowKey={(host) => host} empty={empty} />
+      <Table label="Website hosts" columns={columnsOf(hosts)} rows={hosts} rowKey={(host) => host} empty={empty} />
     </Panel>
   );
 }
