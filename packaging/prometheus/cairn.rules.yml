@@ -328,6 +328,12 @@ groups:
         annotations:
           summary: "The newest recovery point of a volume is older than twice its interval and 10 seconds."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # s3-feed-late
+      - alert: CairnS3FeedLate
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="s3-feed-late"})
+        annotations:
+          summary: "The replication or the events of a bucket are 15 minutes behind, or objects were refused."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # replication-diverged
       - alert: CairnReplicationDiverged
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="replication-diverged"})

@@ -840,6 +840,24 @@ tests:
             exp_annotations:
               summary: "The newest recovery point of a volume is older than twice its interval and 10 seconds."
               command: "cairn -c bad explain replication-late"
+  - name: CairnS3FeedLate
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="s3-feed-late",rule="s3-feed-late",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="s3-feed-late",rule="s3-feed-late",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnS3FeedLate, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnS3FeedLate
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "s3-feed-late"}
+            exp_annotations:
+              summary: "The replication or the events of a bucket are 15 minutes behind, or objects were refused."
+              command: "cairn -c bad explain s3-feed-late"
   - name: CairnReplicationDiverged
     interval: 1m
     input_series:

@@ -54,6 +54,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/services/console", &["console"]),
     ("crates/services/csi", &["csi"]),
     ("crates/services/customers", &["commands::destruction", "readme"]),
+    ("crates/services/feeds", &["s3::feeds", "snapshots::backups::buckets"]),
     ("crates/services/ha", &["ha", "lifecycle"]),
     ("crates/services/hardware", &["drives", "inspect"]),
     ("crates/services/hosts", &["hosts", "operations", "services"]),

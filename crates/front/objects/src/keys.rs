@@ -11,6 +11,13 @@ pub const SEGMENTS: u8 = b's';
 pub const VOLUMES: u8 = b'v';
 pub const USAGE: u8 = b'b';
 pub const CLOSED: u8 = b'c';
+/// The log of a bucket: its entries, the number of the next one, and its consumers.
+pub const CHANGES: u8 = b'l';
+pub const HEADS: u8 = b'h';
+pub const CONSUMERS: u8 = b'r';
+/// The keys that the destination of a consumer has refused, and those that it is to compare again.
+pub const REFUSED: u8 = b'f';
+pub const DOUBTED: u8 = b'd';
 /// The last sequence number.
 pub const SEQUENCE: &[u8] = b"#sequence";
 /// The random value that marks the valid records of the log.

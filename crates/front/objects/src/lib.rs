@@ -14,6 +14,7 @@ pub mod clock;
 pub mod damage;
 pub mod encryption;
 mod error;
+pub mod feeds;
 mod health;
 mod index;
 pub mod key_users;

@@ -3,6 +3,7 @@
 //! The list of gateways only says who should own a shard. The lease of the index volume decides who does.
 
 use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout, NewStore};
+use crate::feeds::keeper::{self, Keeper};
 use crate::links::{Incoming, Links};
 use crate::protocol::{Call, Outcome, Reply, Request};
 use crate::rates::Allowances;
@@ -170,6 +171,9 @@ impl Node {
             });
             let objects = Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), inner.me.new_store.clone());
             spawn_local(objects.clone().report_bodies_in_use());
+            if link != NO_LINK {
+                spawn_local(Rc::clone(&inner).keep_feeds(Keeper::new(objects.0.board.clone())));
+            }
             Ok(Self { membership: spawn_local(Rc::clone(&inner).follow(changes)), inner, objects })
         })
     }
@@ -282,6 +286,30 @@ impl Inner {
         while !holds() && plan.changed().await.is_ok() {}
     }
 
+    /// A shard follows the present rules before it serves, so that no feed misses a write.
+    async fn open(&self, layout: &Layout, number: u16) -> Result<Shard, Error> {
+        let shard = Shard::open(&self.local, &self.store, layout, number).await?;
+        match async { shard.follow(keeper::wanted(&self.catalog).await?).await }.await {
+            // The objects are served all the same, and the keeper reports the damage.
+            Ok(_) | Err(Error::Damaged(_)) => Ok(shard),
+            Err(error) => {
+                shard.close().await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn keep_feeds(self: Rc<Self>, mut keeper: Keeper) {
+        let duty = Duty::new("s3-feeds", "could not follow the rules of the buckets", Backoff::fixed(keeper::PERIOD));
+        while !self.is_stopping.get() {
+            let shards = self.shards.borrow().clone();
+            if let Err(error) = duty.step(keeper.step(&self.catalog, shards)).await {
+                duty.note_failure("", &error);
+            }
+            sleep(keeper::PERIOD).await;
+        }
+    }
+
     /// Opens a shard whenever it falls to this gateway, and closes it when it does no longer.
     async fn keep(self: Rc<Self>, number: u16) {
         let duty = Duty::new("s3-shards", "could not serve a shard", Backoff::fixed(CHECK_PERIOD));
@@ -292,7 +320,7 @@ impl Inner {
             let opened = tokio::select! {
                 biased;
                 () = self.until(|| self.is_stopping.get()) => return,
-                opened = Shard::open(&self.local, &self.store, &layout, number) => opened,
+                opened = self.open(&layout, number) => opened,
             };
             let shard = match opened {
                 Ok(shard) => Rc::new(shard),
@@ -364,6 +392,9 @@ impl Inner {
     /// Carries out a call at the owner of its shard. A change whose outcome is unknown is not sent again: it could undo
     /// a later one.
     async fn route(&self, call: Call, data: Buf) -> Outcome {
+        if call.request.is_local() {
+            return self.execute(call, data).await;
+        }
         let begun = Instant::now();
         loop {
             let outcome = match self.owner(call.number()) {

@@ -3,6 +3,7 @@
 use crate::body::{Body, BodyWriter, InUse};
 use crate::catalog::{Bucket, Catalog, NewStore, SHARDS_MAX};
 use crate::encryption::Cipher;
+use crate::feeds::keeper::Board;
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
 use crate::protocol::{Blob, Call, KeyRequest, Outcome, Reply, Request, Target};
 use crate::shard_map::ShardMap;
@@ -37,6 +38,7 @@ pub(crate) struct Shared {
     map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
     pub in_use: InUse,
+    pub board: Arc<Board>,
     pub fallback: Mutex<crate::rates::Fallback>,
 }
 
@@ -91,6 +93,7 @@ impl Objects {
             map,
             sending,
             in_use: InUse::default(),
+            board: Arc::default(),
             fallback: Mutex::default(),
         }))
     }

@@ -1,5 +1,6 @@
 //! Requests to a shard and their replies. They are sent with postcard: structs are frozen, enums grow at the end.
 
+use crate::feeds::{Batch, Receipt, ReplicationState};
 use crate::listing::{Entry, Kind};
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Versioning, Which};
 use cairn_env::Buf;
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::index::{decode, encode};
 pub use crate::shard::blobs::{Place, SegmentUse, StoredPiece};
+pub use crate::shard::log::Log;
 pub use crate::shard_map::Share;
 
 /// A body is stored in pieces of this size; only the last one is shorter.
@@ -137,6 +139,26 @@ pub enum KeyRequest {
         attributes: Box<Attributes>,
         condition: Condition,
     },
+    /// Has replication compare the key with its replicas. It needs level 7, as does the next.
+    Compare,
+    /// Whether these endpoints have the version that was written at this time.
+    ReplicationState {
+        endpoints: Vec<String>,
+        modified_ms: u64,
+    },
+}
+
+/// What a consumer asks of the log of a bucket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3LogRequest")]
+pub enum LogRequest {
+    /// `is_released` says that the shard named by [`Reply::Waits`] has passed the split.
+    Take {
+        is_released: bool,
+    },
+    Pass(Box<Receipt>),
+    /// Answered with [`Reply::Done`] once all entries below this number are confirmed.
+    HasPassed(u64),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -173,6 +195,12 @@ pub enum Request {
     },
     /// Charges an account whose rate limits the shard's gateway keeps.
     Charge(u64, Charge),
+    /// It needs level 7.
+    Log {
+        bucket: u64,
+        endpoint: String,
+        request: LogRequest,
+    },
 }
 
 /// What an account uses, with its limit for each second. Zero is no limit.
@@ -188,12 +216,23 @@ impl Request {
     /// True when carrying it out twice has the same effect as once, whatever happens in between.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Key(_, request) => {
-                matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. } | KeyRequest::Reserve { .. })
-            }
-            Self::Charge(..) => false,
+            Self::Key(_, request) => request.leaves_key(),
+            Self::Charge(..) | Self::Log { .. } => false,
             _ => true,
         }
+    }
+
+    /// True for a request that is never forwarded, so that only the owner of a shard consumes its log.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self, Self::Log { request: LogRequest::Take { .. } | LogRequest::Pass(_), .. })
+    }
+}
+
+impl KeyRequest {
+    /// True if it changes no version or upload.
+    pub(crate) fn leaves_key(&self) -> bool {
+        use KeyRequest::{Compare, Get, GetUpload, ReplicationState, Reserve};
+        matches!(self, Get { .. } | GetUpload { .. } | Reserve { .. } | Compare | ReplicationState { .. })
     }
 }
 
@@ -234,6 +273,10 @@ pub enum Reply {
     Keys(Vec<(u64, String)>, Option<Vec<u8>>),
     /// The microseconds to wait, or nothing for a request that is refused.
     Charged(Option<u64>),
+    Changes(Box<Batch>),
+    /// A consumer has to wait until the one in this shard has reached this number.
+    Waits(u16, u64),
+    ReplicationState(ReplicationState),
 }
 
 /// A reply and its data.

@@ -234,6 +234,9 @@ impl Pass<'_> {
         if role == Role::Upload {
             return objects.abort(bucket, key, object.sequence).await;
         }
+        if objects.awaits_replication(bucket, key, &object).await? {
+            return Ok(());
+        }
         let condition = Condition {
             unchanged: Some((object.sequence, object.revision)),
             is_noncurrent: matches!(role, Role::Noncurrent { .. }),

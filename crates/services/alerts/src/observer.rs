@@ -48,6 +48,7 @@ pub struct Observer {
     has_current_groups: bool,
     protection: Option<crate::Protection>,
     unserved: Option<crate::Unserved>,
+    feeds: Option<Vec<cairn_objects::feeds::Backlog>>,
     services: Option<Vec<crate::Service>>,
     /// With the time at which they are read again, because old reports expire.
     drives: Option<(Vec<Drive>, Instant)>,
@@ -76,6 +77,7 @@ impl Observer {
         self.has_current_duties &= !changes.touches(cairn_service::duty::PREFIX);
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
         self.protection.take_if(|_| crate::Protection::is_touched(changes));
+        self.feeds.take_if(|_| changes.touches(cairn_objects::feeds::PROGRESS));
         self.unserved.take_if(|_| crate::Unserved::is_touched(changes));
         self.services.take_if(|_| crate::Service::is_touched(changes));
         self.drives.take_if(|_| changes.touches(health::PREFIX));
@@ -96,7 +98,11 @@ impl Observer {
             Some(known) => known.clone(),
             None => self.protection.insert(crate::Protection::read(&handle.store()).await?).clone(),
         };
-        let protection = crate::Protection { unprotected: self.unprotected.clone(), ..protection };
+        let feeds = match &self.feeds {
+            Some(feeds) => feeds.clone(),
+            None => self.feeds.insert(cairn_objects::feeds::backlogs(&handle.store()).await?).clone(),
+        };
+        let protection = crate::Protection { unprotected: self.unprotected.clone(), feeds, ..protection };
         let unserved = match &self.unserved {
             Some(known) => known.clone(),
             None => self.unserved.insert(crate::Unserved::read(handle).await?).clone(),

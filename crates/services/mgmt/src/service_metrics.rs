@@ -20,6 +20,7 @@ use cairn_bridge::mirror::Mirror;
 use cairn_bridge::replication::{self, Replication};
 use cairn_objects::admin::BucketInfo;
 use cairn_objects::catalog::Catalog;
+use cairn_objects::feeds::Backlog;
 use cairn_stdx::ColdSort;
 use cairn_telemetry::prometheus::{Families, Page};
 use std::time::Duration;
@@ -34,6 +35,7 @@ pub fn metric_catalogue() -> Families {
     let mut out = Page::default().families();
     alerts(&mut out, None);
     buckets(&mut out, None);
+    feeds(&mut out, &[]);
     BillingMetrics::default().add_to(&mut out);
     policies(&mut out, &[]);
     peers(&mut out, &[]);
@@ -87,9 +89,11 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| cairn_admin::risks::status(&local.client).await)),
         within(deadline, app.run(async |local| ProjectMetrics::read(local).await)),
         within(deadline, recovered::stopped(&app.store)),
+        within(deadline, cairn_objects::feeds::backlogs(&app.store)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
+    feeds(&mut out, &found.21.unwrap_or_default());
     found.17.unwrap_or_default().add_to(&mut out);
     policies(&mut out, &found.2.unwrap_or_default());
     peers(&mut out, &found.3.unwrap_or_default());
@@ -206,6 +210,19 @@ fn buckets(out: &mut Families, all: Option<Vec<BucketInfo>>) {
     add("used_bytes", "Size of those versions and of unfinished uploads.", |it| Some(it.usage.bytes));
     add("quota_objects", "Most objects, if the bucket has that quota.", |it| it.quota.objects);
     add("quota_bytes", "Most bytes, if the bucket has that quota.", |it| it.quota.bytes);
+}
+
+fn feeds(out: &mut Families, all: &[Backlog]) {
+    let now_ms = cairn_objects::clock::present_ms();
+    let mut add = |name: &str, help: &str, value: &dyn Fn(&Backlog) -> u64| {
+        let family = out.gauge(&format!("s3_feed_{name}"), &["bucket", "endpoint"], help);
+        for feed in all.iter().take(BUCKETS_MAX) {
+            family.set(vec![feed.bucket.clone(), feed.endpoint.clone()], value(feed) as f64);
+        }
+    };
+    add("lag_seconds", "Age of the oldest change that the endpoint has not got.", &|it| it.lag_seconds(now_ms));
+    add("pending_changes", "Changes that wait to be sent.", &|it| it.pending);
+    add("refused_objects", "Objects that could not be replicated, and are tried again.", &|it| it.refused);
 }
 
 fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 /// They need another cluster, a manager, systemd or HA.
 const NOT_RUN: [&str; 7] = ["disk", "export", "ha", "msm user", "peer", "replication", "service"];
 
-const SET_UP: [&str; 31] = [
+const SET_UP: [&str; 32] = [
     "volume create v 1M",
     "volume create w 1M",
     "volume create x 1M",
@@ -33,6 +33,7 @@ const SET_UP: [&str; 31] = [
     "s3 user create u",
     "s3 key create u --read-only",
     "s3 bucket create docs --owner u",
+    "s3 endpoint create hook webhook --url http://127.0.0.1:9/ --users u",
     "alert channel create c webhook --url http://127.0.0.1:9/ --enabled false",
     "silence create --all",
     "user create ann --role viewer --password-file %/secret",

@@ -1,5 +1,6 @@
 //! `cairn s3`: the users, keys and buckets of the object store.
 
+mod feeds;
 mod folders;
 mod keys;
 mod objects;
@@ -86,6 +87,12 @@ pub enum S3Command {
     /// Lists, copies, deletes and shares objects, with the rights of the bucket's owner. A gateway must run.
     #[command(subcommand)]
     Object(objects::ObjectCommand),
+    /// Manages the destinations of replication, and the webhooks for events.
+    #[command(subcommand)]
+    Endpoint(feeds::EndpointCommand),
+    /// Replicates buckets to endpoints, or sends their events there.
+    #[command(subcommand)]
+    Feed(feeds::FeedCommand),
 }
 
 /// Limits of a user or bucket.
@@ -298,6 +305,8 @@ pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
         }
         S3Command::Bucket(command) => bucket(context, command),
         S3Command::Object(command) => objects::run(context, command),
+        S3Command::Endpoint(command) => feeds::endpoint(context, command),
+        S3Command::Feed(command) => feeds::feed(context, command),
     }
 }
 

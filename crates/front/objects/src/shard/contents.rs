@@ -5,11 +5,11 @@
 
 use super::blobs::{self, Extent, INLINE_MAX, Place, SegmentUse, StoredPiece};
 use super::segments::{Segments, Volumes};
-use super::versions;
+use super::{log, versions};
 use crate::index::{Index, Worker};
 use crate::protocol::{BLOCK_SIZE, Blob, Call, KeyRequest, Outcome, Reply, Request};
 use crate::shard_map::Share;
-use crate::{Error, damage, keys, listing};
+use crate::{Error, clock, damage, keys, listing};
 use bytes::Bytes;
 use cairn_env::Buf;
 use std::cell::{Cell, RefCell};
@@ -63,6 +63,9 @@ fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Err
         Request::Close { bucket, epoch } => versions::close(index, bucket, epoch).map(|()| Reply::Done),
         Request::BodiesIn { segment, start, end } => damage::bodies_in(index, segment, start..end),
         Request::KeysWith { bodies, from } => damage::keys_with(index, &bodies, &from),
+        Request::Log { bucket, endpoint, request } => {
+            log::apply(index, bucket, &endpoint, request, clock::present_ms())
+        }
         Request::Append | Request::Read { .. } | Request::Keep(_) | Request::Charge(..) => Ok(Reply::Done),
     }
 }
@@ -97,7 +100,8 @@ impl<V: Volumes> Contents<V> {
             Some(piece) => Some((piece, Place::Segment(self.segments.append(&self.index, data).await?))),
             None => None,
         };
-        let _gate = if is_about_keys(&request) { Some(self.gate.read().await) } else { None };
+        let is_gated = is_about_keys(&request) || matches!(request, Request::Log { .. });
+        let _gate = if is_gated { Some(self.gate.read().await) } else { None };
         let transaction = self.index.run(move |index| {
             if let Some((piece, place)) = piece {
                 let is_inline = matches!(place, Place::Inline(_));
@@ -119,6 +123,12 @@ impl<V: Volumes> Contents<V> {
     pub async fn purge(&self, bucket: u64) -> Result<bool, Error> {
         let _gate = self.gate.read().await;
         self.index.run(move |index| versions::purge(index, bucket)).await
+    }
+
+    /// See [`log::follow`].
+    pub async fn follow(&self, wanted: Arc<Vec<log::Subscription>>) -> Result<Vec<log::Standing>, Error> {
+        let _gate = self.gate.read().await;
+        self.index.run(move |index| log::follow(index, &wanted, clock::present_ms(), log::BEHIND_MAX)).await
     }
 
     async fn read(&self, blob: Blob, number: u32, first: u32, count: u32) -> Outcome {

@@ -7,6 +7,7 @@ mod conversion;
 #[cfg(test)]
 mod crash_tests;
 mod entries;
+pub(crate) mod log;
 mod maintenance;
 mod recovered;
 mod segments;
@@ -93,6 +94,15 @@ impl Shard {
         let outcome = self.contents.execute(call, data).await;
         // An answer from memory may be stale if the lease ran out meanwhile.
         if self.is_owner() { outcome } else { Err(Error::Interrupted("the gateway lost the shard".into())) }
+    }
+
+    /// Gives its logs these consumers, and says how far they are.
+    pub async fn follow(&self, wanted: Arc<Vec<log::Subscription>>) -> Result<Vec<log::Standing>, Error> {
+        let _request = self.requests.read().await;
+        if self.is_closed.get() || !self.is_owner() {
+            return Err(Error::NotOwner("its gateway has given up the lease or cannot renew it".into()));
+        }
+        self.contents.follow(wanted).await
     }
 
     /// Waits until the shard must be opened again, and says why.

@@ -7,6 +7,7 @@
 use super::blobs::StoredPiece;
 use super::contents::Contents;
 use super::entries::{self, Name};
+use super::log;
 use super::segments::Volumes;
 use super::versions::{account, next_sequence};
 use crate::index::{Index, Worker};
@@ -192,8 +193,10 @@ impl<'a, V: Volumes> Split<'a, V> {
         };
         let read = |index: &mut Index| Ok((next_sequence(index)?, index.first::<u64>(&[keys::CLOSED], usize::MAX)?));
         let (sequence, closed) = self.parent.index.run(read).await?;
-        let moved = self.child.index.run(move |index| complete(index, sequence, closed)).await?;
         let kept = self.share.other_half();
+        let logs = self.parent.index.run(move |index| log::bequeath(index, kept.shard)).await?;
+        let fill = move |index: &mut Index| log::inherit(index, logs).and_then(|()| complete(index, sequence, closed));
+        let moved = self.child.index.run(fill).await?;
         let commit = self.parent.index.run(move |index| {
             assert!(index.watch.changed.is_empty(), "nothing changes while requests wait");
             for (bucket, usage) in moved {

@@ -1,6 +1,7 @@
 //! The transactions on objects and uploads. Each runs on the thread of the index, as a whole or not at all.
 
 use super::blobs::{self, INLINE_MAX, Place, StoredPiece};
+use super::log::{self, ChangeKind};
 use crate::clock::{creation_ms, lock_ms};
 use crate::index::Index;
 use crate::keys::{self, UPLOADS, VERSIONS};
@@ -221,10 +222,33 @@ fn select_parts(index: &mut Index, bucket: u64, body: u128, listed: Vec<(u32, u6
 }
 
 pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Reply, Error> {
-    if !matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. } | KeyRequest::Reserve { .. }) {
+    if !request.leaves_key() {
         index.watch.note(at.bucket, &at.key);
     }
+    let is_import = matches!(request, KeyRequest::Import { .. });
+    let kind = match request {
+        KeyRequest::Put { .. } | KeyRequest::Renew { .. } => Some(ChangeKind::Put),
+        KeyRequest::Complete { .. } => Some(ChangeKind::Completed),
+        KeyRequest::Delete { .. } if at.versioning == Versioning::Off => Some(ChangeKind::Deleted),
+        KeyRequest::Delete { which: Which::Latest, .. } => Some(ChangeKind::Marker),
+        KeyRequest::Delete { .. } => Some(ChangeKind::VersionDeleted),
+        _ => None,
+    };
+    let reply = carry_out(index, at, request)?;
+    match (&reply, kind) {
+        (Reply::Object(object, ..), Some(kind)) => log::append(index, at.bucket, &at.key, kind, object)?,
+        (Reply::Object(object, ..), None) if is_import => log::append_imported(index, at.bucket, &at.key, object)?,
+        _ => {}
+    }
+    Ok(reply)
+}
+
+fn carry_out(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Reply, Error> {
     match request {
+        KeyRequest::Compare => log::compare_later(index, at.bucket, &at.key).map(|()| Reply::Done),
+        KeyRequest::ReplicationState { endpoints, modified_ms } => {
+            log::state(index, at.bucket, &at.key, &endpoints, modified_ms).map(Reply::ReplicationState)
+        }
         KeyRequest::Get { which, with_body } => get(index, at, which, with_body),
         KeyRequest::Put { object, condition } => {
             blobs::claim(index, Blob { body: object.body, nonce: 0 }, object.size)?;
@@ -264,6 +288,10 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
         KeyRequest::Update { sequence, revision, attributes } => {
             let key = keys::entry(VERSIONS, at.bucket, &at.key, sequence);
             let old = index.get::<Object>(&key)?.filter(|it| it.revision == revision).ok_or(Error::Conflict)?;
+            if attributes.tags != old.attributes.tags {
+                let kind = if attributes.tags.is_empty() { ChangeKind::Untagged } else { ChangeKind::Tagged };
+                log::append(index, at.bucket, &at.key, kind, &old)?;
+            }
             index.put(key, &Object { revision: revision.wrapping_add(1), attributes: *attributes, ..old });
             Ok(Reply::Done)
         }

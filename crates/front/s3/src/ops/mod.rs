@@ -3,6 +3,7 @@
 pub mod buckets;
 mod copy;
 pub mod delete;
+mod feeds;
 mod listings;
 pub mod multipart;
 pub mod properties;
@@ -120,11 +121,14 @@ operations! {
     unset::get_bucket_accelerate_configuration(GetBucketAccelerateConfigurationInput)
         -> GetBucketAccelerateConfigurationOutput;
     unset::get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput;
-    unset::get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
+    feeds::put_bucket_notification_configuration(PutBucketNotificationConfigurationInput)
+        -> PutBucketNotificationConfigurationOutput;
+    feeds::get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
         -> GetBucketNotificationConfigurationOutput;
     unset::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
-    unset::get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput;
-    unset::delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput;
+    feeds::put_bucket_replication(PutBucketReplicationInput) -> PutBucketReplicationOutput;
+    feeds::get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput;
+    feeds::delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput;
     unset::get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput)
         -> GetBucketAnalyticsConfigurationOutput;
     unset::list_bucket_analytics_configurations(ListBucketAnalyticsConfigurationsInput)

@@ -176,6 +176,7 @@ pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObj
 
 pub async fn head_object(call: &mut Call, input: HeadObjectInput) -> Result<HeadObjectOutput> {
     let (bucket, found) = find(call, &input.bucket, &input.key, input.version_id.as_deref()).await?;
+    super::feeds::announce_status(call, &input.bucket, &input.key, &found.object).await?;
     let content = open(call, &bucket, &input.key, found, input.part_number).await?;
     Ok(HeadObjectOutput { content_length: Some(content.size().cast_signed()), ..Default::default() })
 }

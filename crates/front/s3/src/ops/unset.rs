@@ -24,16 +24,9 @@ unset! {
         "GetAccelerateConfiguration", empty();
     get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput:
         "GetBucketLogging", empty();
-    get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
-        -> GetBucketNotificationConfigurationOutput:
-        "GetBucketNotification", empty();
     get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput:
         "GetBucketRequestPayment",
         Ok(GetBucketRequestPaymentOutput { payer: Some(Payer::from_static(Payer::BUCKET_OWNER)) });
-    get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput:
-        "GetReplicationConfiguration", Err(not_set("ReplicationConfigurationNotFoundError"));
-    delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput:
-        "PutReplicationConfiguration", empty();
     get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput) -> GetBucketAnalyticsConfigurationOutput:
         "GetAnalyticsConfiguration", Err(not_set("NoSuchConfiguration"));
     list_bucket_analytics_configurations(ListBucketAnalyticsConfigurationsInput)

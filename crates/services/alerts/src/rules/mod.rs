@@ -5,6 +5,7 @@ mod backups;
 pub(crate) mod data;
 mod drives;
 mod duties;
+mod feeds;
 mod gateways;
 mod ha;
 mod masked;
@@ -289,6 +290,8 @@ pub static RULES: &[Rule] = &[
         "Rebuilding from a chunk server would take more than two days."),
     rule("replication-late", &[Warning], 5, Check::State(protection::late),
         "The newest recovery point of a volume is older than twice its interval and 10 seconds."),
+    rule("s3-feed-late", &[Warning], 30, Check::State(feeds::late),
+        "The replication or the events of a bucket are 15 minutes behind, or objects were refused."),
     rule("replication-diverged", &[Warning], 5, Check::State(protection::diverged),
         "A volume is writable in two clusters after a forced failover."),
     rule("machine-split", &[Warning], 15, Check::State(protection::split),

@@ -5,13 +5,14 @@ use crate::Severity::Warning;
 use cairn_ha::model::Stage;
 
 /// The rules that apply because `cluster stop` has stopped the portals and the services.
-const CLIENT_RULES: [&str; 8] = [
+const CLIENT_RULES: [&str; 9] = [
     "s3-gateway-missing",
     "iscsi-gateway-missing",
     "nvme-gateway-missing",
     "gateway-down",
     "peer-unreachable",
     "replication-late",
+    "s3-feed-late",
     "mirror-degraded",
     "failover-unavailable",
 ];

@@ -29,6 +29,8 @@ pub struct Protection {
     pub backups: cairn_backup::health::Health,
     /// Describes each thing that lacks a whole backup or a shared recovery point.
     pub unprotected: Vec<String>,
+    /// The replications and webhooks of buckets.
+    pub feeds: Vec<cairn_objects::feeds::Backlog>,
 }
 
 impl Protection {
@@ -50,6 +52,7 @@ impl Protection {
             split_machines: split_machines(store, &replications, &mirrors).await.map_err(convert)?,
             backups: cairn_backup::health::read(store).await.map_err(convert)?,
             unprotected: Vec::new(),
+            feeds: Vec::new(),
             replications,
             mirrors,
             unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),

@@ -49,6 +49,12 @@ fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
 
+fn feed(view: &mut View, waited_seconds: u64, refused: u64, is_overrun: bool) {
+    view.timeline.now_ns = view.timeline.now_ns.max(cairn_types::Timestamp::from_secs(waited_seconds));
+    let oldest_ms = Some(view.timeline.now_ns.as_millis() - waited_seconds * 1000);
+    view.protection.feeds.push(cairn_objects::feeds::Backlog { oldest_ms, refused, is_overrun, ..Default::default() });
+}
+
 fn drive(view: &mut View, health: &'static str) {
     let host = "node1".into();
     let name = "bus/0".into();
@@ -190,6 +196,10 @@ const CASES: &[Case] = &[
     (|v| v.stat.chunks.offline = 1, "chunks-offline SUPER-CRITICAL"),
     (|v| v.stat.chunks.blocked = 1, "writes-blocked SUPER-CRITICAL"),
     (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),
+    (|v| feed(v, 900, 0, false), ""),
+    (|v| feed(v, 901, 0, false), "s3-feed-late WARNING"),
+    (|v| feed(v, 0, 1, false), "s3-feed-late WARNING"),
+    (|v| feed(v, 0, 0, true), "s3-feed-late WARNING"),
     (|v| replication(v, "ok", Some(u64::MAX)), ""),
     (|v| replication(v, "ok", Some(1)), "replication-late WARNING"),
     (|v| mirror(v, "in-sync", None), ""),

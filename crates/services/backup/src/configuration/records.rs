@@ -75,6 +75,7 @@ pub(crate) const BEFORE_DATA: &[Kind] = &[
     kind(cairn_admin::access::tokens::PREFIX, "users", "token", Action::Copy),
     kind("sso/provider", "users", "single sign-on", Action::Copy),
     kind(S3_USERS, "users", "S3 user", Action::S3User),
+    kind(cairn_objects::feeds::ENDPOINTS, "users", "S3 endpoint", Action::Copy),
     kind("alerts/holds/", "alerts", "hold time of alert", Action::Copy),
     kind("alerts/channels/", "alerts", "alert channel", Action::Copy),
     kind(cairn_records::backups::TARGETS, "targets", "backup target", Action::BackupTarget),

@@ -5,6 +5,7 @@ use crate::targets::BackupTarget;
 use crate::{Error, Result};
 use cairn_admin::Error::Invalid;
 use cairn_admin::outbound;
+use cairn_feeds::answer::ErrorAnswer;
 use md5::{Digest, Md5};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use std::io::Read;
@@ -19,19 +20,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 const LISTING_SIZE_MAX: u64 = 8 << 20;
 const ERROR_SIZE_MAX: u64 = 16 << 10;
-const MESSAGE_CHARS_MAX: usize = 200;
-/// Codes that come with a client error, and that pass.
-const TRANSIENT: [&str; 7] = [
-    "BadDigest",
-    "IncompleteBody",
-    "NoSuchBucket",
-    "OperationAborted",
-    "RequestTimeTooSkewed",
-    "RequestTimeout",
-    "SlowDown",
-];
-/// Each service has its own code for a full bucket. One of these is in it or in its message, in some case.
-const FULL: [&str; 5] = ["quota", "storagefull", "insufficientstorage", "cap exceeded", "storage limit"];
 const EXPIRED: [&str; 2] = ["ExpiredToken", "TokenRefreshRequired"];
 
 pub(super) struct S3 {
@@ -109,13 +97,7 @@ impl S3 {
 
     /// What an error document means. A missing object is no error.
     fn failure(&self, status: StatusCode, document: &str, action: &str) -> Result<()> {
-        let code = element(document, "Code");
-        let message = element(document, "Message");
-        let why = if code.is_empty() { format!("HTTP status {status}") } else { format!("{code} ({message})") };
-        let is_full = FULL.iter().any(|word| why.to_lowercase().contains(word));
-        let is_transient = status.is_server_error()
-            || matches!(status, StatusCode::NOT_FOUND | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
-            || TRANSIENT.contains(&code.as_str());
+        let ErrorAnswer { code, text: why, is_transient } = ErrorAnswer::parse(status, document);
         // A 404 without this code may come from a proxy whose server is gone.
         if code == "NoSuchKey" {
             Ok(())
@@ -123,18 +105,12 @@ impl S3 {
             Err(self.unreachable(format!("{why}; give new credentials to `cairn backup target set`")))
         } else if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             Err(self.unreachable("the proxy asks for a user and a password, or has refused them"))
-        } else if is_full || is_transient {
+        } else if is_transient {
             Err(self.unreachable(why))
         } else {
             Err(Error::refused(format!("{} refused to {action}: {why}", self.bucket.base_url())))
         }
     }
-}
-
-/// The text of an element of an error document, made safe to show.
-fn element(document: &str, name: &str) -> String {
-    let rest = document.split_once(&format!("<{name}>")).map_or("", |(_, rest)| rest);
-    rest.chars().take_while(|c| *c != '<').filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect()
 }
 
 impl Backend for S3 {

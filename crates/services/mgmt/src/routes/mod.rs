@@ -40,6 +40,7 @@ mod projects;
 pub(crate) mod replication;
 mod retention;
 mod s3;
+mod s3_feeds;
 mod s3_folders;
 pub(crate) mod s3_objects;
 mod s3_settings;
@@ -133,6 +134,7 @@ fn api() -> OpenApiRouter<App> {
         nvme::routes,
         nfs::routes,
         s3::routes,
+        s3_feeds::routes,
         s3_objects::routes,
         s3_folders::routes,
         s3_settings::routes,

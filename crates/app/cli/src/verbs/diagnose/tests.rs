@@ -129,6 +129,7 @@ fn troubled() -> View {
         drives: vec![cairn_hardware::health::Drive { health: "warning", wear_percent: Some(99), ..Default::default() }],
         protection: cairn_alerts::Protection {
             unprotected: vec!["volume vm1".into()],
+            feeds: vec![cairn_objects::feeds::Backlog { refused: 1, ..Default::default() }],
             replications: ["late", "diverged"]
                 .map(|state| cairn_bridge::replication::Replication {
                     volume: "vm 1".into(),

@@ -145,6 +145,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         let store = node.objects().catalog().handle().store();
         tokio::task::spawn_local(cairn_service::duty::publish(store.clone(), "s3"));
         cairn_env_real::spawn_local(cairn_alerts::announce(store, "s3", listener.local_addr()?));
+        let feeds = http.spawn(cairn_feeds::run(node.objects()));
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let mut server = http.spawn(cairn_s3::serve(node.objects(), listener, options, async { _ = stopped.await }));
         eprintln!("the S3 gateway of cluster {} listens on {endpoint}", context.name()?);
@@ -156,6 +157,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
             served = &mut server => return Ok(served??),
         };
         drop(stop);
+        feeds.abort();
         let served = server.await;
         node.stop().await;
         outcome.and(Ok(served??))

@@ -153,6 +153,10 @@ impl Users {
             *rules = rules.replace(ENABLED, "<Status>Disabled</Status>");
             remarks.push("its lifecycle rules are disabled".to_owned());
         }
+        // Old versions would overwrite the replicas of the original.
+        for document in [cairn_objects::feeds::REPLICATION, cairn_objects::feeds::NOTIFICATION] {
+            remarks.extend(bucket.documents.remove(document).map(|_| format!("its {document} rules are left out")));
+        }
         if let Some(policy) = bucket.documents.get_mut("policy") {
             let renamed = Rename { old: &bucket.name, new: name }.apply(policy);
             let renamed =
