@@ -3,7 +3,7 @@
 mod delivery;
 mod prometheus;
 mod services;
-mod sinks;
+pub(crate) mod sinks;
 
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;

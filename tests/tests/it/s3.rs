@@ -5,6 +5,7 @@ mod billing;
 mod encoding;
 mod encryption;
 mod failover;
+mod feeds;
 mod full;
 mod http;
 mod inputs;

@@ -24,6 +24,7 @@ import { Jobs } from "../pages/Jobs";
 import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
 import { BucketSettings } from "../pages/s3/BucketSettings";
+import { Feeds } from "../pages/s3/Feeds";
 import { Objects } from "../pages/s3/Objects";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
@@ -134,6 +135,7 @@ export function Routes() {
       <Route path="/s3/buckets" component={Buckets} />
       <Route path="/s3/buckets/:name">{({ name }) => <Objects name={name} />}</Route>
       <Route path="/s3/buckets/:name/settings">{({ name }) => <BucketSettings name={name} />}</Route>
+      <Route path="/s3/feeds" component={Feeds} />
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
       <Route path="/backups" component={Backups} />

@@ -8,7 +8,7 @@ use cairn_wire::mds::MdsError;
 use futures::executor::BlockingStream;
 use futures::stream::BoxStream;
 use std::io::Read;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use ureq::SendBody;
@@ -106,7 +106,7 @@ fn exchange(
     caller: Weak<()>,
 ) -> Result<Response<String>, Failure> {
     let size = if let Body::Object(_, size) = body { size } else { 0 };
-    let mut source = None;
+    let failure = Arc::new(OnceLock::new());
     let content = match body {
         Body::None => SendBody::none(),
         Body::Text(text) => {
@@ -116,7 +116,7 @@ fn exchange(
         Body::Object(stream, _) => {
             request = request.header("content-length", size);
             let pieces = futures::executor::block_on_stream(stream);
-            SendBody::from_reader(source.insert(Source { pieces, rest: Bytes::new(), failure: None, caller }))
+            SendBody::from_owned_reader(Source { pieces, rest: Bytes::new(), failure: Arc::clone(&failure), caller })
         }
     };
     if size > UNANNOUNCED_MAX {
@@ -125,8 +125,8 @@ fn exchange(
     let request = request.body(content).map_err(|error| Failure::Refused(format!("it makes no request: {error}")))?;
     let limit = REQUEST_TIMEOUT + Duration::from_secs(size / RATE_MIN);
     let outcome = agent.run(agent.configure_request(request).timeout_global(Some(limit)).build());
-    if let Some(error) = source.and_then(|source| source.failure) {
-        return Err(error.into());
+    if let Some(error) = failure.get() {
+        return Err(error.clone().into());
     }
     let (head, content) = outcome.map_err(unanswered)?.into_parts();
     let mut bytes = Vec::new();
@@ -149,7 +149,7 @@ fn unanswered(error: ureq::Error) -> Failure {
 struct Source {
     pieces: BlockingStream<Stream>,
     rest: Bytes,
-    failure: Option<cairn_objects::Error>,
+    failure: Arc<OnceLock<cairn_objects::Error>>,
     caller: Weak<()>,
 }
 
@@ -162,7 +162,7 @@ impl Read for Source {
             match self.pieces.next() {
                 None => return Ok(0),
                 Some(Ok(piece)) => self.rest = piece,
-                Some(Err(error)) => return Err(std::io::Error::other(self.failure.insert(error).clone())),
+                Some(Err(error)) => return Err(std::io::Error::other(self.failure.get_or_init(|| error).clone())),
             }
         }
         let count = buffer.len().min(self.rest.len());

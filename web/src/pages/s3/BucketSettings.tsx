@@ -10,6 +10,7 @@ import { Badge, Status } from "../../ui/display";
 import { useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { BucketPage, inBucket } from "./BucketPage";
+import { FeedsPanel } from "./Feeds";
 import { Lifecycle } from "./Lifecycle";
 import { Encryption, ObjectLock, PublicAccess } from "./protection";
 import { POLLED, type Settings, exposureOf, seenSettings, useSettings } from "./shared";
@@ -45,6 +46,7 @@ function Panels({ name }: { name: string }) {
           <PublicAccess name={name} settings={settings} />
           <Website name={name} settings={settings} />
           <Lifecycle name={name} settings={settings} />
+          <FeedsPanel bucket={name} />
           <Policy name={name} settings={settings} />
         </>
       )}

@@ -26,7 +26,8 @@ export type Settings = Schemas["S3BucketSettings"];
 export const bucketUrl = (name: string) => `/s3/buckets/${name}`;
 
 export function S3Tabs() {
-  return <Tabs label={TITLE} tabs={{ "/s3": "Status", "/s3/buckets": "Buckets", "/s3/users": "S3 users" }} />;
+  const tabs = { "/s3": "Status", "/s3/buckets": "Buckets", "/s3/users": "S3 users", "/s3/feeds": "Feeds" };
+  return <Tabs label={TITLE} tabs={tabs} />;
 }
 
 export function useS3Users() {
