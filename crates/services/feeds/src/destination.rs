@@ -59,6 +59,7 @@ fn failure(status: StatusCode, document: &str) -> Failure {
     let answer = ErrorAnswer::parse(status, document);
     let text = format!("the destination answers {}", answer.text);
     match () {
+        () if status == StatusCode::NOT_IMPLEMENTED => Failure::Refused(text),
         // A proxy may have given up on a request that goes on.
         () if status.is_server_error() => Failure::Unanswered(text),
         () if answer.is_transient || status.is_redirection() || MISCONFIGURED.contains(&&*answer.code) => {
@@ -210,5 +211,26 @@ impl Destination<'_> {
             return Err(Failure::Refused("the listing of the destination does not advance".to_owned()));
         }
         Ok(Swept { keys, is_truncated: page.next_continuation_token.is_some() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feed_waits_for_its_endpoint_but_not_for_one_object() {
+        for (status, code, waits) in [
+            (503, "SlowDown", true),
+            (404, "NoSuchBucket", true),
+            (403, "SignatureDoesNotMatch", true),
+            (403, "QuotaExceeded", true),
+            (403, "AccessDenied", false),
+            (400, "MetadataTooLarge", false),
+            (501, "NotImplemented", false),
+        ] {
+            let failure = failure(StatusCode::from_u16(status).unwrap(), &format!("<Code>{code}</Code>"));
+            assert_eq!(!matches!(failure, Failure::Refused(_)), waits, "{failure}");
+        }
     }
 }

@@ -1,5 +1,4 @@
-//! Carries one change of a key over to the destination. Doing so twice is harmless, and never brings back an older
-//! version.
+//! Carries one change of a key over to the destination. A second attempt looks first, and replaces no newer replica.
 
 use crate::Failure;
 use crate::destination::{Destination, Headers, Remote};

@@ -152,6 +152,8 @@ impl Sender {
                     lane.is_doubted |= matches!(failure, Failure::Unanswered(_));
                     lane.failures += 1;
                     if lane.failures < ATTEMPTS_MAX || !self.is_destination_up().await {
+                        // A round of timeouts takes minutes.
+                        self.objects.note_feed_error(&self.feed, Some(failure.to_string()));
                         lane.failure = Some(failure);
                         return;
                     }

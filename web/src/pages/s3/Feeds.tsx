@@ -1,6 +1,7 @@
 // The replication and the events of buckets, and the endpoints to which they go.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { useMay } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { capitalize, count, duration, listText, parseList } from "../../lib/format";
@@ -50,7 +51,12 @@ const FEED_COLUMNS: Columns<Feed> = [
     kind: "actions",
     width: 90,
     cell: (feed) => (
-      <Action needs="admin" danger label={`Delete ${feed.bucket} to ${feed.endpoint}`} dialog={<DeleteFeed {...feed} />}>
+      <Action
+        needs="admin"
+        danger
+        label={`Delete ${feed.bucket} to ${feed.endpoint}`}
+        dialog={<DeleteFeed {...feed} />}
+      >
         Delete
       </Action>
     ),
@@ -191,12 +197,14 @@ function AddFeed({ bucket, endpoints }: { bucket?: string; endpoints: Endpoint[]
   );
 }
 
-function DeleteFeed({ bucket, endpoint }: Feed) {
+function DeleteFeed(feed: Feed) {
+  const { bucket, endpoint } = feed;
   return (
     <ActionDialog
       title={`Delete the feed from ${bucket} to ${endpoint}`}
       submit="Delete"
       loses="The changes that wait are not sent. What was sent stays at the endpoint."
+      seen={seenAt("/s3/feeds", feed, "bucket", "endpoint", "rules")}
       command={cairn("s3 feed delete", [bucket, endpoint])}
       run={async () => {
         await call(api.DELETE("/s3/buckets/{name}/feeds/{endpoint}", feedPath(bucket, endpoint)));
@@ -238,6 +246,7 @@ function EditEndpoint({ old }: { old?: Endpoint }) {
       title={old ? `Edit endpoint ${old.name}` : "Create an endpoint"}
       submit={old ? "Save" : "Create"}
       edits={old && settings}
+      seen={old && seenAt("/s3/endpoints", old, "name", "url", "users")}
       blocked={!old && !(name.value && settings.url && settings.users) && "Enter a name, a URL and users."}
       command={
         old
@@ -278,12 +287,14 @@ function EditEndpoint({ old }: { old?: Endpoint }) {
   );
 }
 
-function DeleteEndpoint({ name }: Endpoint) {
+function DeleteEndpoint(endpoint: Endpoint) {
+  const { name } = endpoint;
   return (
     <ActionDialog
       title={`Delete endpoint ${name}`}
       submit="Delete"
       loses="Its address and its credentials are forgotten. What was sent stays there."
+      seen={seenAt("/s3/endpoints", endpoint, "name", "url")}
       command={cairn("s3 endpoint delete", [name])}
       run={async () => {
         await call(api.DELETE("/s3/endpoints/{name}", { params: { path: { name } } }));

@@ -55,7 +55,9 @@ function changing({ name, settings }: Props, change: (rules: Rule[]) => Rule[], 
   return {
     command: `printf %s ${quote(json)} | ${cairn("s3 bucket set-lifecycle", [name])} -`,
     run: async (headers: Precondition, query: { confirm?: true }) => {
-      await call(api.PUT("/s3/buckets/{name}/lifecycle", { params: { path: { name }, query }, body: { rules }, headers }));
+      await call(
+        api.PUT("/s3/buckets/{name}/lifecycle", { params: { path: { name }, query }, body: { rules }, headers }),
+      );
       return result;
     },
   };

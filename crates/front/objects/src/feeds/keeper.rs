@@ -17,6 +17,8 @@ use tokio::time::{Instant, timeout};
 /// A change waits at most so long for a feed that was idle.
 pub(crate) const PERIOD: Duration = Duration::from_millis(500);
 const PUBLISH_PERIOD: Duration = Duration::from_secs(2);
+/// The last owner of a shard may have written a record late, so what is stored is read again.
+const REREAD_PERIOD: Duration = Duration::from_secs(60);
 /// One stalled shard holds up the feeds of the others for so long.
 const FOLLOW_TIME_MAX: Duration = Duration::from_secs(30);
 /// Records in one transaction.
@@ -50,6 +52,7 @@ struct Published {
     /// Another gateway may have written them between two openings.
     shard: Weak<Shard>,
     records: BTreeMap<String, Progress>,
+    read_at: Instant,
     at: Instant,
 }
 
@@ -134,13 +137,15 @@ impl Keeper {
         records: BTreeMap<String, Progress>,
     ) -> Result<(), Error> {
         // After a failure, what is stored is unknown and is read again.
-        let known = self.published.remove(&number).filter(|it| it.shard.ptr_eq(&Rc::downgrade(shard)));
+        let is_current =
+            |it: &Published| it.shard.ptr_eq(&Rc::downgrade(shard)) && it.read_at.elapsed() < REREAD_PERIOD;
+        let known = self.published.remove(&number).filter(is_current);
         let mut old = match known {
             Some(known) => known,
             None => {
                 let stored = store.list::<Progress>(&progress_of(number)).await?;
                 let records = stored.into_iter().map(|it| (it.key, it.value)).collect();
-                Published { shard: Rc::downgrade(shard), records, at: Instant::now() }
+                Published { shard: Rc::downgrade(shard), records, read_at: Instant::now(), at: Instant::now() }
             }
         };
         // Whoever has changed the rules waits for the new digests.
