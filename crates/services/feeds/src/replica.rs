@@ -38,12 +38,12 @@ fn for_version(kind: ChangeKind, object: &Object, remote: Remote) -> Action {
     }
 }
 
-/// What follows from the deletion of all up to the version `sequence`. A comparison deletes only what was sent.
+/// What follows from the deletion of all up to the version `sequence`. Only what was sent is deleted: if the
+/// destination has a feed back to this bucket, the echo of a deletion would remove the next original.
 fn for_deletion(kind: ChangeKind, sequence: u64, remote: Remote) -> Result<Action, Failure> {
     Ok(match remote {
-        Remote::Missing => Action::Nothing,
+        Remote::Missing | Remote::Foreign => Action::Nothing,
         Remote::Replica(sent) if sent > sequence => Action::Nothing,
-        Remote::Foreign if kind == ChangeKind::Compare => Action::Nothing,
         Remote::Hidden if kind == ChangeKind::Compare => {
             return Err(Failure::Refused("the destination does not say whether it has the object".to_owned()));
         }
@@ -197,12 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_spares_newer_replicas_and_a_comparison_spares_what_others_wrote() {
+    fn a_deletion_spares_newer_replicas_and_what_others_wrote() {
         for (kind, remote, expected) in [
             (Deleted, Replica(5), Some(Delete)),
             (Marker, Replica(6), Some(Nothing)),
             (Marker, Missing, Some(Nothing)),
-            (Deleted, Foreign, Some(Delete)),
+            (Deleted, Foreign, Some(Nothing)),
+            (Deleted, Hidden, Some(Delete)),
             (Compare, Replica(4), Some(Delete)),
             (Compare, Foreign, Some(Nothing)),
             (Compare, Hidden, None),
