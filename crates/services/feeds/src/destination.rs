@@ -69,6 +69,15 @@ fn failure(status: StatusCode, document: &str) -> Failure {
     }
 }
 
+/// A refusal passes, because a key may be limited to a part of the bucket.
+fn check_bucket_status(status: StatusCode) -> Result<(), Failure> {
+    let answer = ErrorAnswer::parse(status, "");
+    if answer.is_transient {
+        return Err(Failure::Outage(format!("the destination bucket answers {}", answer.text)));
+    }
+    Ok(())
+}
+
 impl Destination<'_> {
     /// `query` is sorted by name.
     async fn exchange(
@@ -119,6 +128,11 @@ impl Destination<'_> {
     /// True if the bucket answers.
     pub async fn is_up(&self) -> bool {
         self.call(Method::Head, "", &[], &Headers::new(), Body::None).await.is_ok()
+    }
+
+    /// Tells a missing key from a proxy whose server is gone, which answers HEAD with the same 404.
+    pub async fn check_bucket(&self) -> Result<(), Failure> {
+        check_bucket_status(self.exchange(Method::Head, "", &[], &Headers::new(), Body::None).await?.status())
     }
 
     /// `source` is the id of the bucket that is replicated.
@@ -217,6 +231,13 @@ impl Destination<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_counts_as_missing_only_if_its_bucket_is_not() {
+        for (status, is_missing) in [(200, true), (403, true), (404, false), (503, false)] {
+            assert_eq!(check_bucket_status(StatusCode::from_u16(status).unwrap()).is_ok(), is_missing, "{status}");
+        }
+    }
 
     #[test]
     fn a_feed_waits_for_its_endpoint_but_not_for_one_object() {

@@ -113,7 +113,11 @@ impl Replicator<'_> {
         if !self.rules.iter().any(|rule| rule.deletes && rule.has_key(&change.key)) {
             return Ok(());
         }
-        match for_deletion(change.kind, sequence, self.destination.look(&change.key, self.bucket.id).await?)? {
+        let remote = self.destination.look(&change.key, self.bucket.id).await?;
+        if remote == Remote::Missing {
+            self.destination.check_bucket().await?;
+        }
+        match for_deletion(change.kind, sequence, remote)? {
             Action::Delete => self.destination.delete(&change.key, &[]).await,
             _ => Ok(()),
         }
