@@ -6,7 +6,9 @@ use crate::replica::Replicator;
 use crate::{Failure, events};
 use cairn_objects::Objects;
 use cairn_objects::catalog::Bucket;
-use cairn_objects::feeds::{BATCH_MAX, Batch, Change, ChangeKind, EndpointKind, FeedId, Receipt, Rule, Swept};
+use cairn_objects::feeds::{
+    BATCH_MAX, Batch, Change, ChangeKind, EndpointKind, FeedId, Receipt, Rule, Swept, rules_of,
+};
 use cairn_objects::model::Versioning;
 use cairn_service::Backoff;
 use futures::future::join_all;
@@ -47,6 +49,21 @@ impl Lane {
     }
 }
 
+/// The rules of a bucket that are in force for an endpoint.
+pub(crate) fn rules_for(bucket: &Bucket, kind: EndpointKind, endpoint: &str) -> Vec<Rule> {
+    let mut rules = rules_of(bucket, kind);
+    rules.retain(|rule| rule.endpoint == endpoint && !rule.disabled);
+    rules
+}
+
+/// True if both give the same changes to an endpoint.
+pub(crate) fn sends_alike(old: &Bucket, new: &Bucket, kind: EndpointKind, endpoint: &str) -> bool {
+    old.id == new.id
+        && old.owner == new.owner
+        && old.versioning == new.versioning
+        && rules_for(old, kind, endpoint) == rules_for(new, kind, endpoint)
+}
+
 impl Sender {
     /// Ends when there is nothing to send. It is safe to drop at any point.
     pub async fn run(&self) {
@@ -73,11 +90,22 @@ impl Sender {
         self.client.endpoint.kind == EndpointKind::Bucket
     }
 
+    /// The supervisor learns of new rules later than the log, which may hold changes for them already.
+    async fn has_present_rules(&self) -> Result<bool, Failure> {
+        let view = self.objects.catalog().refresh().await?;
+        let present = view.bucket(&self.bucket.name).await?;
+        let kind = self.client.endpoint.kind;
+        Ok(present.is_some_and(|present| sends_alike(&self.bucket, &present, kind, &self.feed.endpoint)))
+    }
+
     /// Returns the number of changes and listed keys that it has dealt with.
     async fn send_batch(&self) -> Result<usize, Failure> {
         let _permit = self.client.batches.acquire().await;
         let Some(batch) = self.objects.take_changes(&self.feed).await? else { return Ok(0) };
         if batch.changes.is_empty() && batch.lost == 0 && batch.sweep.is_none() {
+            return Ok(0);
+        }
+        if !self.has_present_rules().await? {
             return Ok(0);
         }
         if batch.lost > 0 {
@@ -183,5 +211,27 @@ impl Sender {
         let destination = self.destination()?;
         let replicator = Replicator { objects: &self.objects, bucket: &self.bucket, rules: &self.rules, destination };
         replicator.apply(change, is_repeated).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_objects::feeds::NOTIFICATION;
+
+    #[test]
+    fn a_sender_is_outdated_by_any_change_of_its_own_rules() {
+        let bucket = |rules: &str| Bucket {
+            documents: [(NOTIFICATION.to_owned(), format!("[{rules}]"))].into(),
+            ..Bucket::default()
+        };
+        let old = bucket(r#"{"endpoint":"hook","suffix":".jpg"}"#);
+        for (rules, is_alike) in [
+            (r#"{"endpoint":"hook","suffix":".jpg"},{"endpoint":"other"}"#, true),
+            (r#"{"endpoint":"hook","suffix":".png"}"#, false),
+            (r#"{"endpoint":"hook","suffix":".jpg","disabled":true}"#, false),
+        ] {
+            assert_eq!(sends_alike(&old, &bucket(rules), EndpointKind::Webhook, "hook"), is_alike, "{rules}");
+        }
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::Failure;
 use crate::client::Client;
-use crate::sender::Sender;
+use crate::sender::{Sender, rules_for, sends_alike};
 use cairn_objects::Objects;
 use cairn_objects::catalog::View;
-use cairn_objects::feeds::{FeedId, Work, rules_of};
+use cairn_objects::feeds::{FeedId, Work};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,8 +77,7 @@ impl Supervisor {
         let endpoint = view.endpoint(name).await?.filter(|endpoint| endpoint.users.contains(&bucket.owner));
         let endpoint =
             endpoint.ok_or_else(|| Failure::Refused("the owner of the bucket may not use the endpoint".to_owned()))?;
-        let mut rules = rules_of(&bucket, endpoint.kind);
-        rules.retain(|rule| rule.endpoint == *name && !rule.disabled);
+        let rules = rules_for(&bucket, endpoint.kind, name);
         // Without rules, it would confirm changes and send none.
         if rules.is_empty() {
             return Err(Failure::Refused("the bucket has no rule for the endpoint".to_owned()));
@@ -94,9 +93,7 @@ impl Supervisor {
 
 fn is_same(new: &Sender, old: &Sender) -> bool {
     Arc::ptr_eq(&new.client, &old.client)
-        && new.rules == old.rules
-        && new.bucket.versioning == old.bucket.versioning
-        && new.bucket.name == old.bucket.name
+        && sends_alike(&old.bucket, &new.bucket, new.client.endpoint.kind, &new.feed.endpoint)
 }
 
 fn start(sender: Arc<Sender>) -> Running {
