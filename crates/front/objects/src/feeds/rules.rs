@@ -160,7 +160,8 @@ pub(super) fn subscriptions(bucket: &Bucket) -> Vec<Subscription> {
         let mut digests = BTreeMap::<String, u64>::new();
         for rule in rules_of(bucket, kind).into_iter().filter(|rule| !rule.disabled) {
             let digest = digests.entry(rule.endpoint.clone()).or_default();
-            *digest = crc64(&crate::index::encode(&(*digest, &rule.prefix, &rule.tags, rule.deletes)));
+            // The id tells a feed from one that was deleted a moment before, and went to another URL.
+            *digest = crc64(&crate::index::encode(&(*digest, &rule.id, &rule.prefix, &rule.tags, rule.deletes)));
         }
         let is_replication = kind == EndpointKind::Bucket;
         let subscribe = |(endpoint, digest)| Subscription { bucket: bucket.id, endpoint, digest, is_replication };
@@ -264,8 +265,9 @@ impl Catalog {
         let view = self.refresh().await?;
         let found = view.bucket(bucket).await?.ok_or_else(|| MdsError::NotFound(format!("bucket `{bucket}`")))?;
         let kind = view.existing_endpoint(endpoint).await?.kind;
+        let old = rules_of(&found, kind).into_iter().find(|rule| rule.endpoint == endpoint);
         let Some(FeedChange { prefix, suffix, deletes, events }) = change else {
-            if rules_of(&found, kind).iter().all(|rule| rule.endpoint != endpoint) {
+            if old.is_none() {
                 return Err(MdsError::NotFound(format!("a feed from `{bucket}` to `{endpoint}`")).into());
             }
             return self.set_rules(&found, kind, Some(endpoint), &[]).await;
@@ -275,6 +277,7 @@ impl Catalog {
             events = vec!["s3:ObjectCreated:*".to_owned(), "s3:ObjectRemoved:*".to_owned()];
         }
         let rule = Rule {
+            id: old.map(|rule| rule.id).unwrap_or_default(),
             endpoint: endpoint.to_owned(),
             arn: kind.arn(endpoint),
             prefix: prefix.unwrap_or_default(),
@@ -284,5 +287,22 @@ impl Catalog {
             ..Rule::default()
         };
         self.set_rules(&found, kind, Some(endpoint), &[rule]).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feed_that_is_created_again_has_another_digest() {
+        let digest = |id: &str| {
+            let mut rules = [Rule { id: id.into(), endpoint: "dr".into(), ..Rule::default() }];
+            let text = document(&mut rules, EndpointKind::Bucket).unwrap();
+            let bucket = Bucket { documents: [(REPLICATION.to_owned(), text)].into(), ..Bucket::default() };
+            subscriptions(&bucket)[0].digest
+        };
+        assert_ne!(digest(""), digest(""));
+        assert_eq!(digest("kept"), digest("kept"));
     }
 }
