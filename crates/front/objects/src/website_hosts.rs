@@ -39,6 +39,11 @@ impl GatewaySettings {
         splits.find(|site| self.website_hosts.contains(&format!("{WILDCARD}{}", site.domain)))
     }
 
+    /// True if a bucket of this name would answer for a whole host, so that only an operator may create it.
+    pub fn reserves(&self, bucket: &str) -> bool {
+        self.website_hosts.contains(bucket)
+    }
+
     /// The host names of a bucket's website.
     pub fn hosts_of(&self, bucket: &str) -> Vec<String> {
         let domains = self.website_hosts.iter().filter_map(|host| host.strip_prefix(WILDCARD));
@@ -126,6 +131,7 @@ mod tests {
         assert_eq!(["sites.test", "www.shop.test", "mysites.test", "*.sites.test", "s3.test"].map(bucket), [None; 5]);
         assert_eq!(settings.hosts_of("shop.test"), ["shop.test", "shop.test.eu.sites.test", "shop.test.sites.test"]);
         assert_eq!(settings.hosts_of("a.eu"), ["a.eu.eu.sites.test"]);
+        assert_eq!(["shop.test", "a", "a.sites.test"].map(|name| settings.reserves(name)), [true, false, false]);
     }
 
     #[test]

@@ -87,6 +87,9 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
     }
     if existing.is_none() {
         check_bucket_name(&input.bucket).map_err(|rule| fail!(InvalidBucketName, "{rule}"))?;
+        if call.view.settings().await?.reserves(&input.bucket) {
+            return Err(fail!(AccessDenied, "this name is the host of a website; only an operator creates its bucket"));
+        }
     }
     let mut bucket = Bucket { name: input.bucket.clone(), owner: owner.clone(), ..Bucket::default() };
     bucket.grants = acl::from_headers(call, &bucket, &Grantee::BucketOwner).await?;
