@@ -15,6 +15,7 @@ use cairn_backup::requests::Deletion;
 use cairn_macros::boxed;
 use cairn_objects::Objects;
 use cairn_objects::admin::UserChange;
+use cairn_objects::feeds::{EndpointInfo, EndpointKind};
 use cairn_s3::direct::BucketAccess;
 use cairn_service::{Batch, Record};
 use cairn_wire::mds::projects::PROJECT_TAG;
@@ -88,6 +89,8 @@ impl Plan {
         let above = BTreeSet::from_iter(found.containing.iter().map(|it| (&it.backup.volume, &it.target)));
         beyond_reach.extend(above.iter().map(|(path, target)| format!("its files in backups of {path} on {target}")));
         let s3_users = holdings::s3_users(local, name).await?;
+        let endpoints = catalog(local).list_endpoints().await?;
+        beyond_reach.extend(s3_users.iter().flat_map(|user| left_at_endpoints(&endpoints, &user.name, &user.buckets)));
         let mut things = holdings::things(local, &project, volumes, &s3_users, found.backups).await?;
         let (own_keys, shared_keys) = keys_of(local, name).await?;
         things.extend(own_keys.into_iter().map(Thing::Key));
@@ -207,6 +210,10 @@ impl Plan {
             Thing::Export { id, .. } => cairn_nfs::config::remove(&handle, id).await?,
             Thing::Volume(info) => self.delete_volume(local, info).await?,
             Thing::Bucket { id, name } => {
+                // A later run finds the host only by its bucket.
+                if catalog(local).refresh().await?.settings().await?.reserves(name) {
+                    catalog(local).remove_website_host(name).await?;
+                }
                 let access = BucketAccess::new(objects.clone(), name.clone(), Ipv4Addr::LOCALHOST.into(), true);
                 access
                     .delete_bucket(Some(id), Consent::Given)
@@ -378,4 +385,46 @@ async fn copies(local: &Local, name: &str, members: &[VolumeInfo]) -> Result<Vec
         found.extend(above.map(|root| format!("its files in snapshots of {}", root.path)));
     }
     Ok(found)
+}
+
+/// The replicas of a user's buckets, and the endpoints that only this user may use. Operators own those.
+fn left_at_endpoints(endpoints: &[EndpointInfo], user: &str, buckets: &[String]) -> Vec<String> {
+    let mut found = Vec::new();
+    for endpoint in endpoints {
+        let name = &endpoint.name;
+        if endpoint.kind == EndpointKind::Bucket {
+            let replicated = buckets.iter().filter(|bucket| endpoint.buckets.contains(bucket));
+            found.extend(replicated.map(|bucket| format!("the replica of bucket {bucket} at {}", endpoint.url)));
+        }
+        if endpoint.users == [user] {
+            found.push(format!("S3 endpoint {name} with its secret: run `cairn s3 endpoint delete {name}`"));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replicas_and_the_own_endpoints_of_a_user_are_beyond_reach() {
+        let endpoint = |name: &str, kind, users: &[&str]| EndpointInfo {
+            name: name.to_owned(),
+            kind,
+            url: format!("https://{name}.test/copy"),
+            arn: String::new(),
+            users: users.iter().map(|user| (*user).to_owned()).collect(),
+            buckets: vec!["photos".to_owned(), "foreign".to_owned()],
+            region: None,
+            access_key: None,
+        };
+        let all =
+            [endpoint("dr", EndpointKind::Bucket, &["ann", "bob"]), endpoint("hook", EndpointKind::Webhook, &["ann"])];
+        let expected = [
+            "the replica of bucket photos at https://dr.test/copy",
+            "S3 endpoint hook with its secret: run `cairn s3 endpoint delete hook`",
+        ];
+        assert_eq!(left_at_endpoints(&all, "ann", &["photos".to_owned(), "logs".to_owned()]), expected);
+    }
 }
