@@ -367,7 +367,7 @@ impl View {
         self.is_stopped(BUCKETS, &bucket.name).await
     }
 
-    async fn is_stopped(&self, prefix: &str, name: &str) -> Result<bool, Error> {
+    pub(crate) async fn is_stopped(&self, prefix: &str, name: &str) -> Result<bool, Error> {
         let key = format!("{}{prefix}{name}", cairn_service::secrets::STOPPED);
         if let Some(is_stopped) = self.cached::<bool>(&key) {
             return Ok(*is_stopped);

@@ -77,6 +77,11 @@ impl Supervisor {
         let endpoint = view.endpoint(name).await?.filter(|endpoint| endpoint.users.contains(&bucket.owner));
         let endpoint =
             endpoint.ok_or_else(|| Failure::Refused("the owner of the bucket may not use the endpoint".to_owned()))?;
+        if view.is_endpoint_stopped(name).await? {
+            return Err(Failure::Refused(
+                "a recovery has stopped the endpoint; see `cairn metadata stopped`".to_owned(),
+            ));
+        }
         let rules = rules_for(&bucket, endpoint.kind, name);
         // Without rules, it would confirm changes and send none.
         if rules.is_empty() {

@@ -54,7 +54,7 @@ const fn kind(name: &'static str, prefix: &'static str, stop: Stop) -> Kind {
     Kind { name, prefix, stop, revision_key: None }
 }
 
-static KINDS: [Kind; 11] = [
+static KINDS: [Kind; 12] = [
     kind("user", users::PREFIX, Stop::SetAside),
     kind("token", tokens::PREFIX, Stop::SetAside),
     kind("sso", "sso/", Stop::SetAside),
@@ -63,6 +63,7 @@ static KINDS: [Kind; 11] = [
     kind("nvme", nvme::SUBSYSTEMS, Stop::Clear("running")),
     Kind { revision_key: Some("s3/generation"), ..kind("s3-key", "s3/keys/", Stop::Mark) },
     Kind { revision_key: Some("s3/generation"), ..kind("s3-anonymous", s3::BUCKETS, Stop::Mark) },
+    Kind { revision_key: Some("s3/generation"), ..kind("s3-endpoint", s3::ENDPOINTS, Stop::Mark) },
     // The peer itself stays, because it knows the roles of replicated volumes.
     kind("member", peers::PEERS, Stop::Clear("is_member")),
     kind("export", exports::PREFIX, Stop::SetAside),
@@ -262,7 +263,7 @@ pub async fn discard(store: &Store, selection: &Selection) -> Result<Vec<Stopped
     let selected = selection.find(store).await?;
     if let Some(Stopped { id, .. }) = selected.iter().find(|it| !it.is_discardable) {
         return Err(Error::Refused(format!(
-            "{id} is set elsewhere; delete the key, or block the public access to the bucket and resume it"
+            "{id} is set elsewhere; delete the key or endpoint, or block the public access to the bucket and resume it"
         )));
     }
     for it in &selected {
@@ -311,15 +312,16 @@ mod tests {
         let mut found = table(json!({
             "users/ann": {"role": "admin"}, "sessions/1": {}, "s3/keys/K": {"user": "u"}, "policy/rule/gold": {},
             "iscsi/targets/on": {"started": true}, "iscsi/targets/off": {"started": false},
-            "bridge/peer/f0": {"is_member": true},
+            "bridge/peer/f0": {"is_member": true}, "s3/secrets/endpoints/dr": {},
         }));
         let expected = table(json!({
             "stopped/users/ann": {"role": "admin"}, "s3/keys/K": {"user": "u"}, "stopped/s3/keys/K": {},
             "iscsi/targets/on": {"started": false}, "stopped/iscsi/targets/on": {}, "policy/rule/gold": {},
             "iscsi/targets/off": {"started": false},
             "bridge/peer/f0": {"is_member": false}, "stopped/bridge/peer/f0": {},
+            "s3/secrets/endpoints/dr": {}, "stopped/s3/secrets/endpoints/dr": {},
         }));
-        assert_eq!(stop_access(&mut found), 4);
+        assert_eq!(stop_access(&mut found), 5);
         assert_eq!(found, expected);
         stop_access(&mut found);
         assert_eq!(found, expected);

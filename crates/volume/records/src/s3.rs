@@ -8,3 +8,5 @@ pub const LAYOUT: &str = "s3/layout";
 pub const GATEWAYS: &str = "s3/gateways/";
 /// The prefix of the buckets.
 pub const BUCKETS: &str = "s3/buckets/";
+/// The prefix of the endpoints of feeds. Their records are wrapped, as all below `s3/secrets/`.
+pub const ENDPOINTS: &str = "s3/secrets/endpoints/";

@@ -3,6 +3,7 @@
 use super::rules_of;
 use crate::catalog::{Catalog, View};
 use cairn_macros::boxed;
+use cairn_records::s3::ENDPOINTS;
 use cairn_service::{Error, Record};
 use cairn_types::name::NameRule;
 use cairn_wire::mds::MdsError;
@@ -10,8 +11,6 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use utoipa::ToSchema;
 
-/// The prefix of their records, which are wrapped as all below `s3/secrets/`.
-pub const ENDPOINTS: &str = "s3/secrets/endpoints/";
 /// Each takes threads and memory in every gateway.
 const ENDPOINTS_MAX: usize = 1000;
 
@@ -163,6 +162,11 @@ impl Endpoint {
 impl View {
     pub async fn endpoint(&self, name: &str) -> Result<Option<Arc<Endpoint>>, Error> {
         self.get(ENDPOINTS, name).await
+    }
+
+    /// True for an endpoint that a recovery of the metadata has stopped.
+    pub async fn is_endpoint_stopped(&self, name: &str) -> Result<bool, Error> {
+        self.is_stopped(ENDPOINTS, name).await
     }
 
     pub(super) async fn existing_endpoint(&self, name: &str) -> Result<Arc<Endpoint>, Error> {

@@ -9,7 +9,8 @@ mod rules;
 mod status;
 
 pub use crate::shard::log::{BATCH_MAX, Batch, Change, ChangeKind, Receipt, ReplicationState, Swept};
-pub use endpoints::{ENDPOINTS, Endpoint, EndpointChange, EndpointInfo, EndpointKind};
+pub use cairn_records::s3::ENDPOINTS;
+pub use endpoints::{Endpoint, EndpointChange, EndpointInfo, EndpointKind};
 pub use keeper::{FeedId, Work};
 pub use rules::{FeedChange, NOTIFICATION, REPLICATION, Rule, Stamp, rules_of};
 pub use status::{Backlog, FeedInfo, PROGRESS, backlogs};
