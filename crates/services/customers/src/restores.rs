@@ -1,6 +1,6 @@
 //! Restores that a customer asks for. They read only the project's backups, and write only into the project.
 
-use crate::handle;
+use crate::{catalog, handle};
 use cairn_admin::access::Scope;
 use cairn_admin::jobs::{self, Job};
 use cairn_admin::locks::Mark;
@@ -60,6 +60,12 @@ pub async fn begin(local: &Local, project: &str, wanted: ProjectRestore) -> Resu
     let scope = Scope::of_project(project);
     plans::check_room(&local.cluster, &scope).await?;
     name.iter().try_for_each(|name| scope.check_name(name))?;
+    if let Some(name) = name.as_ref().filter(|name| owned.backup.kind == "bucket" && **name != owned.backup.volume) {
+        let view = catalog(local).refresh().await?;
+        if view.settings().await?.reserves(name) {
+            return Err(Error::Forbidden(format!("`{name}` is the host of a website; choose another name")));
+        }
+    }
     if owned.backup.kind == "directory" {
         let top = projects::find(&local.cluster, project).await?.0.directory;
         let destination = directories::normalized(to.as_ref().unwrap_or(&owned.backup.volume))?;
