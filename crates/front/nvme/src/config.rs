@@ -482,8 +482,8 @@ pub async fn remove_namespace(handle: &Handle, name: &str, id: u32) -> Result<Su
     .await
 }
 
-/// Creates a running subsystem for loopback with a volume as namespace 1, and returns its NQN. Whatever exists already is kept, so
-/// a second call changes nothing.
+/// Creates a running subsystem for loopback with a volume as namespace 1, and returns its NQN. Whatever exists already
+/// is kept, so a second call changes nothing.
 #[boxed]
 pub async fn ensure_exported(handle: &Handle, name: &str, volume: &str) -> Result<String, Error> {
     let subsystem = match get(handle, name).await {

@@ -6,8 +6,8 @@
 use crate::catalog::{Bucket, Catalog, Quota};
 use crate::lock;
 use crate::model::Usage;
-use cairn_admin::plans::{self, Stored};
 use cairn_service::Error;
+use cairn_wire::mds::plans::{STORED, Stored};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -174,7 +174,7 @@ impl Catalog {
         };
         if let Some(name) = project {
             if !published.rooms.contains_key(name) {
-                let stored = self.handle.store().get::<Stored>(&plans::stored_key(name)).await?.map(|it| it.value);
+                let stored = self.handle.store().get::<Stored>(&format!("{STORED}{name}")).await?.map(|it| it.value);
                 let room = stored.and_then(|it| Some(it.quota?.saturating_sub(it.total() - it.objects)));
                 published.rooms.insert(name.clone(), room);
             }

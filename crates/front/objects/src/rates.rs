@@ -15,8 +15,9 @@ use std::time::Duration;
 /// What an idle account saves up, as time at its rates.
 const REQUEST_BURST: Duration = Duration::from_secs(1);
 const BYTE_BURST: Duration = Duration::from_millis(250);
-/// New requests are refused while the bytes of an account wait for longer.
-const BACKLOG_MAX: Duration = Duration::from_secs(4);
+/// New requests are refused while the bytes of an account wait for longer. At the lowest limit, that takes as many
+/// transfers as requests may wait.
+const BACKLOG_MAX: Duration = Duration::from_secs(16);
 /// Half the time after which most clients give up on a response.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Each holds a connection of a gateway.
@@ -201,7 +202,7 @@ mod tests {
     fn a_backlog_of_bytes_refuses_requests_and_idle_accounts_are_forgotten() {
         let start = monotonic();
         let mut allowances = Allowances::default();
-        allowances.charge(start, 1, Charge::Bytes { count: 5000, rate: 1000 });
+        allowances.charge(start, 1, Charge::Bytes { count: 17_000, rate: 1000 });
         assert!(allowances.charge(start, 1, Charge::Request { rate: 0 }).is_none());
         assert!(allowances.charge(start + BACKLOG_MAX, 1, Charge::Request { rate: 0 }).is_some());
         allowances.charge(start + RUN, 2, Charge::Request { rate: 1 });

@@ -104,7 +104,8 @@ pub struct OwnedBackup {
 pub struct Found {
     /// By target and series, oldest first.
     pub backups: Vec<OwnedBackup>,
-    /// Other backups that may have its files: of a directory above its own, or from release 0.5.0. Only a search of everything finds them.
+    /// Other backups that may have its files: of a directory above its own, or from release 0.5.0.
+    /// Only a search of everything finds them.
     pub containing: Vec<OwnedBackup>,
     /// The targets that could not be read, each with the reason.
     pub unreachable: Vec<String>,

@@ -15,6 +15,7 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::SemaphorePermit;
 use tokio::time::sleep;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
@@ -100,7 +101,7 @@ impl Sender {
 
     /// Returns the number of changes and listed keys that it has dealt with.
     async fn send_batch(&self) -> Result<usize, Failure> {
-        let _permit = self.client.batches.acquire().await;
+        let mut permit = self.client.batches.acquire().await.ok();
         let Some(batch) = self.objects.take_changes(&self.feed).await? else { return Ok(0) };
         if batch.changes.is_empty() && batch.lost == 0 && batch.sweep.is_none() {
             return Ok(0);
@@ -113,7 +114,7 @@ impl Sender {
         }
         let mut receipt =
             Receipt { end: batch.first + batch.changes.len() as u64, lost: batch.lost, ..Receipt::default() };
-        for (key, lane) in self.send_changes(&batch).await {
+        for (key, lane) in self.send_changes(&batch, &mut permit).await {
             if self.is_replication() {
                 receipt.doubted.extend(lane.is_doubted.then(|| key.clone()));
                 receipt.outcomes.push((key, lane.refusal));
@@ -138,7 +139,7 @@ impl Sender {
     }
 
     /// Returns when each change was sent or refused, however long an outage lasts.
-    async fn send_changes(&self, batch: &Batch) -> BTreeMap<String, Lane> {
+    async fn send_changes(&self, batch: &Batch, permit: &mut Option<SemaphorePermit<'_>>) -> BTreeMap<String, Lane> {
         let mut lanes = BTreeMap::<String, Lane>::new();
         for (change, number) in batch.changes.iter().zip(batch.first..) {
             lanes.entry(change.key.clone()).or_default().changes.push((number, change.clone()));
@@ -164,6 +165,10 @@ impl Sender {
             }
             let Some(failure) = failure else { return lanes };
             rounds += 1;
+            // An event that a webhook keeps refusing must not hold up the other buckets.
+            if rounds >= ATTEMPTS_MAX && (lanes.len() == 1 || lanes.values().any(|lane| !lane.is_open())) {
+                *permit = None;
+            }
             self.wait_after(&failure, rounds).await;
         }
     }

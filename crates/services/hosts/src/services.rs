@@ -91,8 +91,8 @@ pub struct Options {
     pub listen: Option<String>,
     /// The port. Default: the usual one of the service.
     pub port: Option<u16>,
-    /// For S3: HTTPS with a generated certificate. Beyond loopback it is on unless it is set to false. The console always
-    /// has HTTPS.
+    /// For S3: HTTPS with a generated certificate. Beyond loopback it is on unless it is set to false. The console
+    /// always has HTTPS.
     pub tls: bool,
     /// For the console and S3: the path of a certificate chain on each host, instead of a generated one.
     pub tls_cert: Option<String>,

@@ -1,7 +1,7 @@
 //! DH-HMAC-CHAP: NVM Express Base 2.0, section 8.13.5. This is the controller's side, for one queue.
 //!
-//! The host sends its offer, fetches a challenge, sends its proof, and fetches the verdict. If it has sent a challenge of
-//! its own, the verdict has the controller's proof, and the host confirms that.
+//! The host sends its offer, fetches a challenge, sends its proof, and fetches the verdict. If it has sent a challenge
+//! of its own, the verdict has the controller's proof, and the host confirms that.
 //!
 //! Invariant: the controller uses its own secret only after the host has proven its secret.
 

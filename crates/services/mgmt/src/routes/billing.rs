@@ -38,7 +38,8 @@ pub fn routes() -> OpenApiRouter<App> {
 struct MonthQuery {
     /// A calendar month in UTC: `YYYY-MM`, `last`, or `current`, which is the default.
     month: Option<String>,
-    /// `volume`, `tag`, `tier`, `project`, `template`, or for S3 `user` or `bucket`. Default: `tag` with a tag, and otherwise `volume`.
+    /// `volume`, `tag`, `tier`, `project`, `template`, or for S3 `user` or `bucket`.
+    /// Default: `tag` with a tag, and otherwise `volume`.
     by: Option<String>,
     /// The key of the tag whose values get rows of their own.
     tag: Option<String>,
