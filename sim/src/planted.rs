@@ -318,6 +318,8 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_BRIM_FROM, 1), exactly(bug("live_merge_does_not_pause", Invariant::I13, 100))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("runs_are_not_pruned", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("prune_forgets_live_blocks", Invariant::I13, 40))),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("prune_forgets_unit_in_two_stripes", Invariant::I13, 40))),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("unit_is_read_from_its_start", Invariant::I13, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("prune_frees_before_readers_know", Invariant::I13, 100))),
     among(Scene::StalledLeader.seeds(), exactly(bug("stalled_leader_convicts", Invariant::Overload, 40))),
     among(Scene::LateVerdict.seeds(), exactly(bug("verdict_waits_in_the_log", Invariant::Overload, 40))),

@@ -39,6 +39,7 @@ mod s3_call;
 mod s3_chunks;
 mod s3_form;
 mod s3_policy;
+mod sealed_index;
 mod shared_ring;
 mod snapshot_stream;
 mod store_disk;
@@ -92,6 +93,7 @@ pub static TARGETS: &[Target] = &[
     snapshot_stream::TARGET,
     qcow2::TARGET,
     pack_record::TARGET,
+    sealed_index::TARGET,
     backup_index::TARGET,
     backup_catalogue::TARGET,
     metric_report::TARGET,

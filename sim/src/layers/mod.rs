@@ -13,7 +13,7 @@ pub(crate) use admin::create_encrypted;
 pub(crate) use ballast::{BALLAST, BALLAST_CLIENT};
 pub(crate) use host::{Host, Step};
 pub(crate) use rights::{PROJECT, SPARE_PROJECT, into_project, key_of};
-pub(crate) use stripes::set_scheme;
+pub(crate) use stripes::{set_compression, set_scheme};
 
 use crate::checkers::layers::{Content, Cut, History};
 use crate::checkers::shadow::{Broken, Invariant};

@@ -1,5 +1,5 @@
-//! Erasure coding in seeds with layers: an administrator who seals volumes and changes their scheme, and the check of
-//! I9 on the shards that the chunk servers hold.
+//! Erasure coding and compression in seeds with layers: an administrator who seals volumes and changes their form, and
+//! the check of I9 on the shards that the chunk servers hold.
 
 use super::{State, Task};
 use crate::checkers::shadow::Invariant;
@@ -10,10 +10,12 @@ use cairn_erasure::Code;
 use cairn_layers::Error;
 use cairn_layers::jobs::SealPolicy;
 use cairn_types::{Duration, Epoch, VolumeId};
-use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange};
+use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::stripes::{Encoding, SealEffort, SealedInfo, ShardEntry};
+use cairn_wire::mds::{MdsError, MdsRequest};
 use futures::channel::oneshot;
 use std::ops::Range;
 use std::rc::Rc;
@@ -33,19 +35,41 @@ pub(crate) fn set_scheme(volume: VolumeId, encoding: Encoding, is_encoded: bool)
     MdsRequest::Catalog(CatalogRequest::Change { volume, change: VolumeChange { settings, ..VolumeChange::default() } })
 }
 
+/// The request that switches the compression of a volume.
+pub(crate) fn set_compression(volume: VolumeId, is_on: bool) -> MdsRequest {
+    let tags = Qos::default().with_compression(Some(Compression::when(is_on))).to_tags();
+    MdsRequest::Catalog(CatalogRequest::Change { volume, change: VolumeChange { tags, ..VolumeChange::default() } })
+}
+
 impl Task {
+    /// An encrypted volume refuses that, and so does a cluster at the previous level.
+    async fn compress(&self, volume: VolumeId, is_on: bool) -> Result<(), Error> {
+        self.log(&format!("gives {volume} compression={}", Compression::when(is_on)));
+        match self.cluster.call(set_compression(volume, is_on)).await {
+            Err(Error::Mds(MdsError::Refused(_) | MdsError::Invalid(_))) => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
     pub(super) async fn administer_stripes(self, widest: Encoding) {
+        let first = Vec::from_iter(self.state().volumes.iter().map(|volume| volume.id));
+        for volume in first.into_iter().filter(|_| !self.one_in(3)) {
+            if let Err(error) = self.compress(volume, true).await {
+                self.judge("a request about compression", &error);
+            }
+        }
         while self.pause(3 * SECOND).await {
             let Some(index) = self.pick(State::live_volumes) else { continue };
             let volume = self.state().volumes[index].id;
             let outcome = match self.below(10) {
                 0..3 => self.cluster.seal(volume, SealEffort::Full).await.map(drop),
                 3 => {
-                    let encoding = Encoding { data: 1 + self.below(widest.data.into()) as u8, ..widest };
+                    let encoding = Encoding::new(1 + self.below(widest.data.into()) as u8, widest.parity);
                     let request = set_scheme(volume, encoding, !self.one_in(3));
                     self.log(&format!("changes the scheme of v{index}: {request:?}"));
                     self.cluster.call(request).await.map(drop)
                 }
+                4 => self.compress(volume, !self.one_in(3)).await,
                 _ => self.check_stripes(volume).await.map(drop),
             };
             match outcome {
@@ -107,6 +131,7 @@ impl Task {
     /// Gives every volume replicas again, so that the final checks of layers apply.
     pub(super) async fn unseal_all(&self, encoding: Encoding) -> Result<(), Error> {
         for info in self.cluster.volumes().await? {
+            self.compress(info.volume, false).await?;
             self.cluster.call(set_scheme(info.volume, encoding, false)).await?;
         }
         self.await_jobs().await.map(drop)

@@ -378,7 +378,7 @@ impl Plan {
     /// A scheme and enough servers for it. Often a server stays away, or is drained.
     fn draw_stripes(&mut self, rng: &mut Rng) {
         let (data, parity) = *rng.choose(&[(1, 1), (2, 1), (3, 1), (2, 2), (3, 2)]).expect("not empty");
-        let encoding = Encoding { data, parity };
+        let encoding = Encoding::new(data, parity);
         self.encoding = Some(encoding);
         self.shape.cs = (encoding.shards() + rng.below(3) as usize).max(3);
         for volume in &mut self.volumes {

@@ -5,6 +5,7 @@ import { bytes, capitalize } from "../lib/format";
 import { Meter } from "../ui/display";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
 import { type Columns, Table } from "../ui/Table";
+import { describeCompressed } from "./volumes/settings";
 
 type Holder = Schemas["SpaceHolder"];
 
@@ -30,6 +31,7 @@ export function Space() {
                   {bytes(report.used_bytes)} <span className="muted">used of {bytes(report.capacity_bytes)} raw</span>
                 </p>
                 <Meter label="Raw space used" value={report.used_bytes} total={report.capacity_bytes} />
+                {report.compressed && <p>Compression has reduced {describeCompressed(report.compressed)}.</p>}
                 {report.repair_warning && <p className="warn">{report.repair_warning}.</p>}
                 {report.is_estimate && <p className="muted">Some volumes could not be counted, and are estimated.</p>}
               </div>

@@ -21,7 +21,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-const ENCODING: Encoding = Encoding { data: 3, parity: 2 };
+const ENCODING: Encoding = Encoding::new(3, 2);
 const SPAN_DEFAULT: u64 = 512 << 20;
 /// Volumes are so much larger than their used part that no agent seals them by itself during a measurement.
 const SIZE_FACTOR: u64 = 16;

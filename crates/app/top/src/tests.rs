@@ -73,7 +73,8 @@ fn status(disks: u32) -> Status {
     };
     let redundancy = "3:2".parse().unwrap();
     let stripes = Default::default();
-    let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes });
+    let allocatable =
+        Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes, compressed: Default::default() });
     Status {
         stat,
         figures,

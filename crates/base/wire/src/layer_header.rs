@@ -85,6 +85,13 @@ pub enum StripeHeader {
         /// Its position in the group.
         position: u8,
     },
+    /// As `Layer`, for a compressed layer.
+    Compressed {
+        chunks: u64,
+        sealed: SealedInfo,
+        /// The number of blocks that it expands to.
+        plain_blocks: u64,
+    },
 }
 
 impl StripeHeader {

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 pub mod ask;
 pub mod catalog;
 pub mod clocks;
+pub mod compression;
 pub mod damage;
 pub mod directory_snapshots;
 pub mod encryption;

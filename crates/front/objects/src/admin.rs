@@ -134,7 +134,10 @@ pub struct Status {
     pub encoding: Option<String>,
     /// The replicas that were set for the store, such as `3:2`. Without either, the defaults for volumes apply.
     pub replicas: Option<String>,
-    /// The shards that are still converting their data after a change of either.
+    /// `zstd` if objects are compressed once they rest, else `none`.
+    #[schema(required = false)]
+    pub compression: &'static str,
+    /// The shards that are still converting their data after a change of one of these.
     pub shards_converting: usize,
     /// The number of users.
     pub users: usize,
@@ -598,8 +601,8 @@ impl Catalog {
             endpoint: gateway.endpoint.clone(),
             shards: (0..).zip(&owners).filter(|(_, owner)| **owner == Some(gateway)).map(|(n, _)| n).collect(),
         };
-        let (scheme, shards_converting) = self.scheme(indexes.len()).await?;
-        let settings = scheme.map(Scheme::settings).unwrap_or_default();
+        let (form, shards_converting) = self.form(indexes.len()).await?;
+        let settings = form.scheme.map(Scheme::settings).unwrap_or_default();
         Ok(Status {
             gateways: gateways.iter().map(describe).collect(),
             shards: indexes.len(),
@@ -607,6 +610,7 @@ impl Catalog {
             shards_served,
             encoding: settings.encoding.map(|it| it.to_string()),
             replicas: settings.redundancy.map(|it| it.to_string()),
+            compression: form.compression.name(),
             shards_converting,
             access_log,
             website_hosts: website_hosts.into_iter().collect(),

@@ -6,7 +6,7 @@
 use crate::encryption::KnownKeys;
 use crate::model::{Grant, Usage, Versioning};
 use crate::recency::{CHANGE_WAIT, Recency};
-use crate::scheme::{SCHEME, Scheme, template_settings};
+use crate::scheme::{COMPRESSION, Compresses, SCHEME, Scheme, template_compression, template_settings};
 use crate::shard_map::ShardMap;
 use crate::splits::read_layout;
 use crate::{index, lock, random_u64};
@@ -16,6 +16,8 @@ pub(crate) use cairn_records::s3::{BUCKETS, GATEWAYS, LAYOUT, VOLUME_PREFIX};
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::compression::Compression;
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::{MdsError, MdsRequest, ask};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
@@ -273,7 +275,10 @@ pub(crate) async fn create_volume(
     template: Option<String>,
     settings: Settings,
 ) -> Result<VolumeId, cairn_export::Error> {
-    let change = VolumeChange { template, settings, tags: volume_tags() };
+    // Only closed segments are compressed, whatever the template says.
+    let uncompressed = template_compression(cluster, template.as_deref()).await?.map(|_| Compression::None);
+    let tags = [volume_tags(), Qos::default().with_compression(uncompressed).to_tags()].concat();
+    let change = VolumeChange { template, settings, tags };
     let source = cairn_export::keys::s3_source(cluster, size).await?;
     Ok(cluster.ask(ask::catalog::Create { name: Some(name), source, change }).await?.volume)
 }
@@ -507,7 +512,11 @@ impl Catalog {
                 if !is_plain {
                     crate::key_users::inherit_root_key(&local.cluster, &store).await?;
                 }
-                // The encoding of a template becomes the store's. An index is never erasure-coded.
+                // The encoding and the compression of a template become the store's. An index has neither.
+                if template_compression(&local.cluster, layout.template.as_deref()).await? == Some(Compression::Zstd) {
+                    let or_on = |old: Option<Compresses>| Ok::<_, Error>(old.or(Some(Compresses { zstd: true })));
+                    store.update(COMPRESSION, or_on).await?;
+                }
                 let encoding = template_settings(&local.cluster, layout.template.as_deref()).await?.encoding;
                 let or_template = |old: Option<Scheme>| Ok::<_, Error>(old.or(encoding.map(Scheme::Encoding)));
                 let scheme = if encoding.is_some() { store.update(SCHEME, or_template).await? } else { None };
@@ -666,6 +675,7 @@ mod tests {
             r#"{"grantee":"bucket_owner","permission":"full_control"},{"grantee":{"user":"04"},"permission":"read"}],"#,
             r#""quota":{"bytes":null,"objects":null},"documents":{"policy":"{}"}}"#
         ));
+        keeps::<Compresses>(r#"{"zstd":true}"#);
         keeps::<Scheme>(r#"{"encoding":{"data":3,"parity":2}}"#);
         keeps::<Scheme>(r#"{"replicas":{"replicas":3,"minimum":2}}"#);
         keeps::<crate::scheme::Converted>(r#"{"revision":41,"next":7}"#);

@@ -1,16 +1,20 @@
-//! The redundancy scheme of the store. Operators record it, and the owner of each shard converts its volumes.
+//! The redundancy and the compression of the store. Operators record them, and the owner of each shard converts its
+//! volumes.
 
 use crate::catalog::Catalog;
 use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::protection::Protection;
 use cairn_export::Cluster;
-use cairn_service::{Error, Local, Record};
+use cairn_service::{Error, Local, Record, Store};
 use cairn_types::{InodeId, Redundancy};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::stripes::Encoding;
+use cairn_wire::mds::{MdsError, ask};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const SCHEME: &str = "s3/scheme";
+pub(crate) const COMPRESSION: &str = "s3/compression";
 const CONVERTED: &str = "s3/converted/";
 
 /// How the bodies of objects are protected.
@@ -23,7 +27,46 @@ pub enum Scheme {
     Encoding(Encoding),
 }
 
-/// The segments of a shard with a number below `next` have the scheme that was recorded at `revision`.
+/// Whether the bodies of objects are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Compresses {
+    pub zstd: bool,
+}
+
+/// What operators have set for closed segments.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Form {
+    pub scheme: Option<Scheme>,
+    pub compression: Compression,
+    /// That of the later record; zero if there is none.
+    pub revision: u64,
+}
+
+impl Form {
+    pub async fn read(store: &Store) -> Result<Self, Error> {
+        let (scheme, compresses) =
+            futures::try_join!(store.get::<Scheme>(SCHEME), store.get::<Compresses>(COMPRESSION))?;
+        let revision = scheme.iter().map(|it| it.revision).chain(compresses.iter().map(|it| it.revision)).max();
+        // The store may have got a key since, while it was empty.
+        let is_on = compresses.is_some_and(|it| it.value.zstd) && !is_encrypted(store).await?;
+        Ok(Self {
+            scheme: scheme.map(|it| it.value),
+            compression: Compression::when(is_on),
+            revision: revision.unwrap_or(0),
+        })
+    }
+
+    /// True when closed segments are sealed.
+    pub fn seals(self) -> bool {
+        self.compression.is_on() || matches!(self.scheme, Some(Scheme::Encoding(_)))
+    }
+}
+
+async fn is_encrypted(store: &Store) -> Result<bool, Error> {
+    Ok(store.get::<cairn_records::locks::Mark>(cairn_export::keys::S3_KEY).await?.is_some())
+}
+
+/// The segments of a shard with a number below `next` have the form that was recorded at `revision`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Converted {
     pub revision: u64,
@@ -31,6 +74,7 @@ pub(crate) struct Converted {
 }
 
 impl Record for Scheme {}
+impl Record for Compresses {}
 impl Record for Converted {}
 
 pub(crate) fn converted_key(shard: u16) -> String {
@@ -75,6 +119,20 @@ pub(crate) async fn template_settings(cluster: &Cluster, name: Option<&str>) -> 
     Ok(found.map(|(_, settings)| settings).unwrap_or_default())
 }
 
+/// The compression of a template, if it exists and has one.
+pub(crate) async fn template_compression(
+    cluster: &Cluster,
+    name: Option<&str>,
+) -> Result<Option<Compression>, cairn_export::Error> {
+    let Some(name) = name else { return Ok(None) };
+    Ok(cluster
+        .template_qos()
+        .await?
+        .into_iter()
+        .find(|(other, _)| other == name)
+        .and_then(|(_, qos)| qos.compression()))
+}
+
 async fn check_placement(local: &Local, scheme: Scheme, template: Option<&str>) -> cairn_admin::Result<()> {
     let template = template_settings(&local.cluster, template).await?;
     let placement = Placement::of_inode(&local.client, InodeId::ROOT).await?.with(&template);
@@ -85,20 +143,57 @@ async fn check_placement(local: &Local, scheme: Scheme, template: Option<&str>) 
     Ok(Layout::fetch(&local.client).await?.require(placement, &scheme.to_string(), needed)?)
 }
 
+fn to_service_error(error: cairn_admin::Error) -> Error {
+    match error {
+        cairn_admin::Error::Service(error) => error,
+        other => cairn_export::Error::Failed(other.to_string()).into(),
+    }
+}
+
 impl Catalog {
     /// Gives the store a scheme, before or after its first bucket. One that cannot be placed is `Refused`.
     pub async fn set_scheme(&self, scheme: Scheme) -> Result<(), Error> {
-        let template = self.layout().await?.and_then(|layout| layout.template);
-        let check = async move |local: Local| check_placement(&local, scheme, template.as_deref()).await;
-        self.handle.run(check).await.map_err(|error| match error {
-            cairn_admin::Error::Service(error) => error,
-            other => cairn_export::Error::Failed(other.to_string()).into(),
-        })?;
+        self.check_scheme(scheme).await?;
         let store = self.handle.store();
         if store.get::<Scheme>(SCHEME).await?.is_none_or(|old| old.value != scheme) {
             store.commit(self.audit.clone().put(SCHEME, &scheme)).await?;
         }
         Ok(())
+    }
+
+    async fn check_scheme(&self, scheme: Scheme) -> Result<(), Error> {
+        let template = self.layout().await?.and_then(|layout| layout.template);
+        let check = async move |local: Local| check_placement(&local, scheme, template.as_deref()).await;
+        self.handle.run(check).await.map_err(to_service_error)
+    }
+
+    /// Switches the compression of the store, before or after its first bucket. An encrypted store is `Refused`.
+    pub async fn set_compression(&self, compression: Compression) -> Result<(), Error> {
+        let store = self.handle.store();
+        if compression.is_on() {
+            if is_encrypted(&store).await? {
+                let why = "the S3 store is encrypted, and encrypted data cannot be compressed";
+                return Err(cairn_export::Error::from(MdsError::Refused(why.to_owned())).into());
+            }
+            // Gateways of release 0.5.0 would not compress. This request has the level that locks them out.
+            let this = self.clone();
+            let check = async move |local: Local| {
+                local.cluster.ask(ask::layers::stripes::Compressed { volume: None }).await?;
+                this.protection(&local).await
+            };
+            let Protection { redundancy, encoding, .. } = self.handle.run(check).await.map_err(to_service_error)?;
+            self.check_scheme(encoding.map_or(Scheme::Replicas(redundancy), Scheme::Encoding)).await?;
+        }
+        let wanted = Compresses { zstd: compression.is_on() };
+        if store.get::<Compresses>(COMPRESSION).await?.is_some_and(|old| old.value.zstd) != wanted.zstd {
+            store.commit(self.audit.clone().put(COMPRESSION, &wanted)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the store compresses objects.
+    pub async fn compression(&self) -> Result<Compression, Error> {
+        Ok(Form::read(&self.handle.store()).await?.compression)
     }
 
     /// How the store protects new objects.
@@ -111,12 +206,15 @@ impl Catalog {
         Ok(root.with(&template).with(&scheme.unwrap_or_default()))
     }
 
-    /// The scheme, if one was set, and how many of `shards` have not converted what they had at that time.
-    pub(crate) async fn scheme(&self, shards: usize) -> Result<(Option<Scheme>, usize), Error> {
+    /// The form, and how many of `shards` have not converted what they had when it was set.
+    pub(crate) async fn form(&self, shards: usize) -> Result<(Form, usize), Error> {
         let store = self.handle.store();
-        let Some(scheme) = store.get::<Scheme>(SCHEME).await? else { return Ok((None, 0)) };
+        let form = Form::read(&store).await?;
+        if form.revision == 0 {
+            return Ok((form, 0));
+        }
         let converted = store.list::<Converted>(CONVERTED).await?;
-        let done = converted.iter().filter(|it| it.value.revision == scheme.revision).count();
-        Ok((Some(scheme.value), shards.saturating_sub(done)))
+        let done = converted.iter().filter(|it| it.value.revision == form.revision).count();
+        Ok((form, shards.saturating_sub(done)))
     }
 }

@@ -7,11 +7,13 @@ use cairn_meta::{HostView, Meta};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::ask::{self, Request};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
+use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::{ChainOf, LayerRequest};
 use cairn_wire::mds::plans::{self, Present, SELECTING, STORED, Stored, TERMS, Terms};
 use cairn_wire::mds::projects::{PROJECT_TAG, Project, Right};
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsRequest};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -122,10 +124,14 @@ impl Plan<'_> {
         change.template = change.template.take().or_else(|| self.project.templates.first().cloned());
         let present = self.present(change, VolumeDetails::default())?;
         let mut chosen = change.clone();
-        // A client copies the encoding of the root directory into the request.
+        // A client copies the encoding and the compression of the root directory into the request.
+        let root = query(self.meta, ask::AttributesGet { inode: InodeId::ROOT })?;
         if present.template.redundancy.is_none() && present.template.encoding.is_none() {
-            let root = query(self.meta, ask::AttributesGet { inode: InodeId::ROOT })?;
             chosen.settings.encoding.take_if(|encoding| root.contains(&("encoding".into(), encoding.to_string())));
+        }
+        if root.iter().any(|(name, _)| name == COMPRESSION) {
+            let inherited = Qos::default().with_compression(Some(Compression::Zstd)).to_tags();
+            chosen.tags.retain(|tag| !inherited.contains(tag));
         }
         plans::check(&chosen, &present).map_err(|why| self.refusal(&why))
     }

@@ -79,3 +79,5 @@ pub const KINDS_IN_EPOCHS: Level = Level(7);
 pub const SNAPSHOT_READERS: Level = Level(7);
 /// The description of a file says that its size is yet to be recovered.
 pub const UNSIZED_FILES: Level = Level(7);
+/// Sealed layers can be compressed.
+pub const COMPRESSION: Level = Level(7);

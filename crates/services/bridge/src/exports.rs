@@ -101,6 +101,7 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
         template: None,
         settings,
         qos: Default::default(),
+        is_compressed: false,
         tags,
         is_home: true,
         encryption,

@@ -11,6 +11,8 @@ use cairn_backup::owned::Owner;
 use cairn_macros::boxed;
 use cairn_service::{Batch, Handle};
 use cairn_types::InodeId;
+use cairn_wire::mds::ask;
+use cairn_wire::mds::compression::{COMPRESSION, CompressedBytes};
 use cairn_wire::mds::projects::PROJECT_TAG;
 use std::collections::BTreeMap;
 
@@ -54,6 +56,9 @@ async fn observe(local: &Local, sample: &mut Sample) -> Result<()> {
         *objects.entry(user.project.unwrap_or_default()).or_default() += user.usage.bytes;
     }
     let object_protection = catalog(local).protection(local).await?;
+    // Only the cluster's ratio is known for files and objects.
+    let ratio = local.cluster.compressed(None).await?;
+    let object_ratio = if catalog(local).compression().await?.is_on() { ratio } else { CompressedBytes::default() };
     for (index, project) in (0..).zip(&all) {
         let name = &project.name;
         let account = Item::account_of(name, &plans::terms(&local.cluster, name).await?.id);
@@ -68,8 +73,8 @@ async fn observe(local: &Local, sample: &mut Sample) -> Result<()> {
             quota: project.quota,
         };
         for (kind, bytes, raw) in [
-            ("files", stored.files, raw_files(local, project).await?),
-            ("objects", stored.objects, object_protection.raw(stored.objects)),
+            ("files", stored.files, raw_files(local, project, ratio).await?),
+            ("objects", stored.objects, object_protection.raw(object_ratio.shrink(stored.objects))),
             // They take no space in the cluster.
             ("backups", stored.backups, 0),
         ] {
@@ -100,8 +105,10 @@ async fn count_backups(local: &Local, name: &str) -> Result<Option<u64>> {
     Ok(found.unreachable.is_empty().then(|| found.bytes()))
 }
 
-async fn raw_files(local: &Local, project: &Project) -> Result<u64> {
+async fn raw_files(local: &Local, project: &Project, ratio: CompressedBytes) -> Result<u64> {
     let Some(path) = project.directory.as_ref().filter(|_| project.files_size > 0) else { return Ok(0) };
     let inode = InodeId(directories::get(local, path).await?.inode);
-    Ok(Protection::of_inode(&local.client, inode).await?.raw(project.files_size))
+    let is_compressed = local.client.ask(ask::AttributesGet { inode }).await?.iter().any(|(key, _)| key == COMPRESSION);
+    let size = if is_compressed { ratio.shrink(project.files_size) } else { project.files_size };
+    Ok(Protection::of_inode(&local.client, inode).await?.raw(size))
 }

@@ -64,8 +64,13 @@ mod tests {
     fn forecast(step: u64, used: &[Option<f32>]) -> (Option<f64>, Option<u64>) {
         let mut graph = Graph { times: (0..used.len() as u64).map(|n| n * step).collect(), ..Graph::default() };
         graph.series.used_bytes = used.to_vec();
-        let space =
-            Allocatable { capacity: 0, free: 4 * DAY, redundancy: "3".parse().unwrap(), stripes: Default::default() };
+        let space = Allocatable {
+            capacity: 0,
+            free: 4 * DAY,
+            redundancy: "3".parse().unwrap(),
+            stripes: Default::default(),
+            compressed: Default::default(),
+        };
         let forecast = Forecast::new(100 * DAY, &graph, &space);
         (forecast.growth_bytes_per_day, forecast.full_at)
     }

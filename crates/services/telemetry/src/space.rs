@@ -4,6 +4,7 @@ use cairn_export::{Cluster, Error};
 use cairn_macros::boxed;
 use cairn_types::{InodeId, Redundancy};
 use cairn_wire::mds::ask;
+use cairn_wire::mds::compression::CompressedBytes;
 use cairn_wire::mds::stripes::StripeCounts;
 
 /// Space for user data with the attributes of the root directory, which new files and volumes inherit. Replicas need
@@ -19,6 +20,8 @@ pub struct Allocatable {
     pub redundancy: Redundancy,
     /// The space and health of what is erasure-coded.
     pub stripes: StripeCounts,
+    /// What is compressed.
+    pub compressed: CompressedBytes,
 }
 
 /// Asks the metadata servers, so that the figures are those of `df` on a mount.
@@ -28,9 +31,10 @@ pub struct Allocatable {
 #[boxed]
 pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
     let attributes = cluster.ask(ask::AttributesGet { inode: InodeId::ROOT });
-    let (space, pairs, stripes) = futures::try_join!(cluster.ask(ask::StatFs), attributes, cluster.stripe_counts())?;
+    let (space, pairs, stripes, compressed) =
+        futures::try_join!(cluster.ask(ask::StatFs), attributes, cluster.stripe_counts(), cluster.compressed(None))?;
     let replicas = pairs.iter().find(|(key, _)| key == "replicas").and_then(|(_, value)| value.parse().ok());
     let redundancy =
         replicas.ok_or_else(|| Error::Failed("the redundancy of the cluster cannot be read".to_owned()))?;
-    Ok(Allocatable { capacity: space.capacity, free: space.free, redundancy, stripes })
+    Ok(Allocatable { capacity: space.capacity, free: space.free, redundancy, stripes, compressed })
 }

@@ -1,4 +1,4 @@
-//! The attributes of files and directories: replication, placement, encoding and encryption.
+//! The attributes of files and directories: replication, placement, encoding, compression and encryption.
 
 use crate::directories::has_errno;
 use crate::files::all_entries;
@@ -8,6 +8,7 @@ use crate::{Local, Result, directory_snapshots, keys, quotas, volumes};
 use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::ask;
+use cairn_wire::mds::compression::COMPRESSION;
 use cairn_wire::mds::{InodeKind, MdsRequest};
 use serde::Serialize;
 use std::io::ErrorKind;
@@ -75,7 +76,12 @@ pub async fn set(
     let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
     while let Some(inode) = queue.pop() {
         let before = if may_lower { Protection::of_inode(client, inode).await.ok() } else { None };
-        match client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await {
+        let mut own = pairs.clone();
+        // Compression passes over the encrypted parts of a tree.
+        if inode != top && own.iter().any(|(key, _)| key == COMPRESSION) && is_encrypted(local, inode).await {
+            own.retain(|(key, _)| key != COMPRESSION);
+        }
+        match client.call(MdsRequest::AttributesSet { inode, pairs: own }).await {
             Ok(_) => change.changed += 1,
             // It was removed meanwhile.
             Err(error) if inode != top && has_errno(&error, ErrorKind::NotFound) => continue,
@@ -110,6 +116,11 @@ pub async fn set(
     Ok(())
 }
 
+async fn is_encrypted(local: &Local, inode: InodeId) -> bool {
+    let pairs = local.client.ask(ask::AttributesGet { inode }).await;
+    pairs.is_ok_and(|pairs| pairs.iter().any(|(key, _)| key == "encryption"))
+}
+
 /// Notes for the user about data that a change of a directory's attributes does not affect.
 async fn notes_on_unaffected(
     local: &Local,
@@ -132,10 +143,11 @@ async fn notes_on_unaffected(
     if count > 0 {
         notes.push(format!("new block volumes get this too, but {count} existing volume(s) stay as they are"));
     }
-    if pairs.iter().any(|(key, _)| key == "encoding") {
-        let note = "these do not get the encoding of the root directory: clones, replicas, volumes that are received or \
-                    moved here, volumes of Kubernetes, and the S3 store";
-        notes.push(note.to_owned());
+    for (key, _) in pairs.iter().filter(|(key, _)| key == "encoding" || key == COMPRESSION) {
+        notes.push(format!(
+            "these do not get the {key} of the root directory: clones, replicas, volumes that are received or moved \
+             here, volumes of Kubernetes, and the S3 store"
+        ));
     }
     if pairs.iter().any(|(key, value)| key == "encryption" && value != "none") {
         notes.push("clones of plain volumes stay plain, and plain streams, replicas and moves are refused".to_owned());

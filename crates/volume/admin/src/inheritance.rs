@@ -1,7 +1,7 @@
 //! The settings that a new volume inherits from the root directory, and notes about those that it does not inherit.
 
 use crate::placement::value;
-use crate::qos::Qos;
+use crate::qos::{Compression, Qos};
 use crate::{Error, Local, Result, keys, plans, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
@@ -14,6 +14,7 @@ use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::compression::COMPRESSION;
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 
@@ -23,6 +24,7 @@ pub const NO_KEY: &str = "none";
 /// The attributes of the root directory that the metadata servers do not copy to a volume themselves.
 struct RootDefaults {
     encoding: Option<Encoding>,
+    compression: Option<Compression>,
     key: Option<KeyId>,
 }
 
@@ -30,12 +32,12 @@ impl RootDefaults {
     async fn read(local: &Local) -> Result<Self> {
         let pairs = local.client.ask(ask::AttributesGet { inode: InodeId::ROOT }).await?;
         let key = pairs.iter().find(|(name, _)| name == "encryption").and_then(|(_, id)| KeyId::parse(id));
-        Ok(Self { encoding: value(&pairs, "encoding").ok(), key })
+        Ok(Self { encoding: value(&pairs, "encoding").ok(), compression: value(&pairs, COMPRESSION).ok(), key })
     }
 }
 
-/// Creates an empty volume for a user. It has the encoding and the key of the root directory, unless `change`, its
-/// template, its project or `key` says otherwise.
+/// Creates an empty volume for a user. It has the encoding, the compression and the key of the root directory, unless
+/// `change`, its template, its project or `key` says otherwise.
 #[boxed]
 pub async fn create(
     local: &Local,
@@ -46,16 +48,6 @@ pub async fn create(
 ) -> Result<VolumeId> {
     let root = RootDefaults::read(local).await?;
     let project_key = plans::apply_defaults(local, &mut change).await?;
-    if root.encoding.is_some() {
-        let template = match &change.template {
-            Some(name) => templates::get(&local.cluster, name).await?.settings,
-            None => Settings::default(),
-        };
-        let Settings { redundancy, encoding, .. } = change.settings.or(template);
-        if redundancy.is_none() && encoding.is_none() {
-            change.settings.encoding = root.encoding;
-        }
-    }
     let key = match key {
         None => project_key.or(root.key),
         Some(name) => match keys::id_of(local, name).await {
@@ -63,6 +55,19 @@ pub async fn create(
             id => Some(id?),
         },
     };
+    if root.encoding.is_some() || root.compression.is_some() {
+        let (settings, qos) = match &change.template {
+            Some(name) => templates::get(&local.cluster, name).await.map(|it| (it.settings, it.qos))?,
+            None => Default::default(),
+        };
+        let Settings { redundancy, encoding, .. } = change.settings.or(settings);
+        if redundancy.is_none() && encoding.is_none() {
+            change.settings.encoding = root.encoding;
+        }
+        if key.is_none() && Qos::of_change(&change.tags)?.or(qos).compression().is_none() {
+            change.tags.extend(Qos::default().with_compression(root.compression).to_tags());
+        }
+    }
     let volume = volumes::create_copy(&local.cluster, name, size, key.map(keys::new_encryption), change).await?;
     if let Some(key) = key {
         keys::confirm_use(local, key).await?;
@@ -83,6 +88,11 @@ pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<S
     if let Some(encoding) = root.encoding.filter(|_| details.encoding.is_none()) {
         let command = format!("cairn volume set {} encoding={encoding}", shell_quote(name));
         notes.push(format!("volume {name} does not have the encoding of the root directory; `{command}` sets it"));
+    }
+    let may_compress = !details.tags.contains_key(KEY_TAG) && Qos::of_tags(&details.tags).compression().is_none();
+    if let Some(compression) = root.compression.filter(|_| may_compress) {
+        let command = format!("cairn volume set {} compression={compression}", shell_quote(name));
+        notes.push(format!("volume {name} does not have the compression of the root directory; `{command}` sets it"));
     }
     Ok(notes)
 }

@@ -5,6 +5,7 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_types::{VolumeId, format_size};
 use cairn_wire::mds::catalog::{Limits, VolumeChange};
+pub use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::qos::{EffectiveLimits, KEYS, Unit};
 pub use cairn_wire::mds::qos::{FAST_REPLICAS, FAST_TIER, Qos};
 use std::collections::BTreeMap;
@@ -29,7 +30,11 @@ pub fn words(qos: &Qos) -> Vec<String> {
     let mut words = Vec::new();
     for (key, unit) in KEYS {
         let Some(value) = qos.get(key) else { continue };
-        let text = if *unit == Unit::BytesPerSecond { format_size(value).to_string() } else { value.to_string() };
+        let text = match unit {
+            Unit::BytesPerSecond => format_size(value).to_string(),
+            Unit::Compression => Compression::when(value > 0).to_string(),
+            _ => value.to_string(),
+        };
         words.push(format!("{}={}", key.replace('_', "-"), text.replace(' ', "")));
     }
     words

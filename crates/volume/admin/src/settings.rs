@@ -19,6 +19,9 @@ macro_rules! with_settings {
             /// An erasure coding scheme `M+N`, in place of `replicas`. Setting either removes the other.
             #[schema(example = json!(null))]
             pub encoding: Option<String>,
+            /// `zstd` compresses data once it rests, and `none` does not.
+            #[schema(example = json!(null))]
+            pub compression: Option<String>,
             /// `disk`, `host`, `rack`, `row`, `room` or `site`.
             #[schema(example = "host")]
             pub failure_domain: Option<String>,
@@ -51,6 +54,12 @@ macro_rules! with_settings {
                     iops_limit: self.iops_limit,
                     bandwidth_limit: $crate::settings::check_bandwidth(self.bandwidth_limit)?,
                 })
+            }
+
+            /// The further settings that are given, with the compression.
+            pub fn qos(&self) -> $crate::Result<$crate::qos::Qos> {
+                let compression = $crate::settings::parse("compression", self.compression.as_deref())?;
+                Ok(self.qos.clone().with_compression(compression))
             }
         }
     };

@@ -65,6 +65,29 @@ pub struct SpaceHolder {
     pub raw_bytes: u64,
 }
 
+/// The data that is compressed, without replicas and parity.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct Compressed {
+    /// Bytes as they were written.
+    pub before_bytes: u64,
+    /// Bytes as they are stored.
+    pub after_bytes: u64,
+}
+
+impl std::fmt::Display for Compressed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let ratio = self.before_bytes as f64 / self.after_bytes as f64;
+        write!(f, "{} to {} ({ratio:.2} times)", format_size(self.before_bytes), format_size(self.after_bytes))
+    }
+}
+
+/// The compressed data of a volume and its snapshots, or of the cluster; none if there is none.
+#[boxed]
+pub async fn compressed(cluster: &cairn_export::Cluster, volume: Option<VolumeId>) -> Result<Option<Compressed>> {
+    let bytes = cluster.compressed(volume).await?;
+    Ok((bytes.after > 0).then_some(Compressed { before_bytes: bytes.before, after_bytes: bytes.after }))
+}
+
 /// What holds the space of the cluster.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct SpaceReport {
@@ -80,6 +103,10 @@ pub struct SpaceReport {
     pub is_estimate: bool,
     /// Set when the cluster lacks the space to repair the loss of a failure domain.
     pub repair_warning: Option<String>,
+    /// What compression has made of volumes, files and objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub compressed: Option<Compressed>,
 }
 
 impl SpaceReport {
@@ -137,6 +164,7 @@ pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
     let deleted = local.cluster.within(limit, trash::list_claims(local)).await.and_then(Result::ok);
     report.is_estimate |= deleted.is_none();
     report.count_as_trash(deleted.iter().flatten().map(|claim| claim.raw_bytes).sum());
+    report.compressed = compressed(&local.cluster, None).await?;
     Ok(SpaceReport { capacity_bytes: stat.capacity, repair_warning: repair_warning(&local.client).await?, ..report })
 }
 
@@ -179,5 +207,6 @@ fn sum_up(all: &[VolumeInfo], counted: BTreeMap<VolumeId, Held>, used: u64) -> S
         largest,
         is_estimate: uncounted > 0,
         repair_warning: None,
+        compressed: None,
     }
 }

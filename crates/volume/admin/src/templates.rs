@@ -1,7 +1,7 @@
 //! Templates: named sets of volume settings.
 
 use crate::protection::Protection;
-use crate::qos::Qos;
+use crate::qos::{Compression, Qos};
 use crate::settings::with_settings;
 use crate::{Error, Local, Result, volumes};
 use cairn_export::Cluster;
@@ -24,6 +24,10 @@ pub struct Template {
     pub replicas: Option<String>,
     /// An erasure coding scheme, such as `3+2`.
     pub encoding: Option<String>,
+    /// `zstd` or `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub compression: Option<&'static str>,
     /// The failure domain that no two replicas share.
     pub failure_domain: Option<&'static str>,
     /// Tier, 0 to 3.
@@ -55,7 +59,9 @@ pub struct Definition {
 impl From<&Definition> for Template {
     fn from(template: &Definition) -> Self {
         let Definition { name, settings, qos } = template;
+        let mut qos = qos.clone();
         Self {
+            compression: qos.take_compression().map(Compression::name),
             name: name.clone(),
             replicas: settings.redundancy.map(|redundancy| redundancy.to_string()),
             failure_domain: settings.failure_domain.map(|domain| domain.name()),
@@ -64,7 +70,7 @@ impl From<&Definition> for Template {
             chunk_size: settings.chunk_size,
             iops_limit: settings.iops_limit,
             bandwidth_limit: settings.bandwidth_limit,
-            qos: qos.clone(),
+            qos,
             warnings: Vec::new(),
         }
     }

@@ -46,7 +46,11 @@ pub struct Volume {
     pub replicas: String,
     /// Its erasure coding scheme, such as `3+2`. Then `replicas` applies only to data that is not sealed yet.
     pub encoding: Option<String>,
-    /// Bytes of data in its sealed layers, before parity.
+    /// `zstd` if its data is compressed once it rests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub compression: Option<&'static str>,
+    /// Bytes of data in its sealed layers, after compression and before parity.
     pub sealed_bytes: u64,
     /// The id of the key with which its data is encrypted.
     pub encryption_key: Option<String>,
@@ -103,8 +107,9 @@ pub struct Holder {
 impl Volume {
     /// Joins what the metadata servers report about a volume. See [`crate::usage::with_details`].
     pub fn new(cluster: ClusterId, info: &VolumeInfo, mut details: VolumeDetails, used: u64) -> Self {
-        let qos = Qos::take(&mut details.tags);
+        let mut qos = Qos::take(&mut details.tags);
         Self {
+            compression: qos.take_compression().map(qos::Compression::name),
             id: info.volume.0,
             global_id: crate::locks::global_id(GlobalId { cluster, id: info.volume.0 }, &details.tags),
             name: info.name.clone(),
@@ -382,13 +387,13 @@ pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeCha
     trash::check_outside(&old.name)?;
     check_not_internal(&old.name, "changed")?;
     let before = Protection::of_volume(cluster, old).await?;
-    let sets_fast_replicas = !Qos::of_change(&change.tags)?.placement().is_empty();
+    let sets_placement = !Qos::of_change(&change.tags)?.placement().is_empty();
     set(cluster, old.volume, change).await?;
     let compare = async {
         let new = info(cluster, old.volume).await?;
         let after = Protection::of_volume(cluster, &new).await?;
         let mut warnings = after.warnings(before, &format!("volume {}", new.name));
-        if sets_fast_replicas || (after, new.tier) != (before, old.tier) {
+        if sets_placement || (after, new.tier) != (before, old.tier) {
             let chain = cluster.chain(ChainOf::Volume(new.volume)).await?;
             let is_shared = chain.layers.iter().any(|layer| layer.volume != new.volume);
             warnings.extend(is_shared.then(|| inheritance::shared_data_note(&new.name)));

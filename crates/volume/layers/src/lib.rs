@@ -15,11 +15,13 @@ mod blocks;
 mod cluster;
 mod error;
 mod geometry;
+pub mod index;
 pub mod jobs;
 mod open_layer;
 pub mod packs;
 mod read;
 pub mod stream;
+mod units;
 mod volume;
 
 pub use backend::{Backend, CipherFuture, Lease, LeaseDone};

@@ -83,7 +83,8 @@ impl Site {
         };
         let global_id = tracked.global_id.clone();
         let template = details.template;
-        let qos = Qos::take(&mut details.tags);
+        let mut qos = Qos::take(&mut details.tags);
+        let is_compressed = qos.take_compression().is_some();
         let tags = details.tags;
         let is_home = tracked.home.is_none();
         Ok(Description {
@@ -93,6 +94,7 @@ impl Site {
             template,
             settings,
             qos,
+            is_compressed,
             tags,
             is_home,
             encryption,

@@ -2,6 +2,7 @@
 //! deleting alone has emptied it. Design: `docs/design/simulator.md`, "Full to the brim".
 
 mod coded;
+mod compressed;
 mod disks;
 mod in_use;
 mod open_file;
@@ -98,6 +99,7 @@ impl Sites {
         let read = Rc::clone(&disks);
         self.check("the volumes", async move |sites| {
             coded::create(&own, &sites[0].cluster).await?;
+            compressed::create(&own, &sites[0].cluster).await?;
             own.create(&sites[0].cluster).await
         })?;
         self.empty_files(&disks)?;
@@ -135,6 +137,7 @@ impl Sites {
             self.check_metadata();
         }
         self.discard_coded(&disks, has_faults.then_some(agent))?;
+        self.discard_compressed(&disks, has_faults.then_some(agent))?;
         self.free("deleting everything", async move |cluster| {
             disks.fill(&cluster).await?;
             disks.delete_all(&cluster).await?;
@@ -179,7 +182,23 @@ impl Sites {
         Ok(())
     }
 
-    /// It comes last, because the sealing job then waits for space for good.
+    fn discard_compressed(&mut self, disks: &Rc<Disks>, agent: Option<usize>) -> Verdict {
+        let own = Rc::clone(disks);
+        let checked = Rc::clone(disks);
+        let before =
+            self.free("discarding compressed data", async move |cluster| compressed::discard(&own, &cluster).await)?;
+        if let Some(agent) = agent.filter(|_| self.rng.chance(1, 2)) {
+            self.interrupt(agent);
+        }
+        self.free("freeing compressed data", async move |cluster| {
+            compressed::await_freed(&cluster, before).await?;
+            checked.verify(&cluster).await
+        })?;
+        self.check_metadata();
+        Ok(())
+    }
+
+    /// It comes after the steps that wait for all jobs, because the sealing job then waits for space for good.
     fn discard_coded(&mut self, disks: &Rc<Disks>, agent: Option<usize>) -> Verdict {
         let held = Rc::clone(disks);
         let closed = Rc::clone(disks);

@@ -55,8 +55,17 @@ fn large_files_of_an_encoded_directory_are_sealed_and_return_to_replicas() {
     cluster.restart("cs1");
     cluster.wait_until_healthy(HANGS);
     fs::remove_file(&new.path).expect("unlink");
-    done(&cluster, "set-attr -R . replicas=3");
-    assert!(!done(&cluster, "get-attr old").contains("encoding"));
+    fs::write(dir.join("text"), vec![b'a'; 2 * MIB]).expect("write");
+    done(&cluster, "set-attr -R . replicas=3 compression=zstd");
+    let shown = done(&cluster, "get-attr old");
+    assert!(!shown.contains("encoding") && shown.contains("compression=zstd"), "{shown}");
+    poll("the text takes an eighth", HANGS, || {
+        let compressed = cluster.json(&["space"]).ok()?["compressed"].clone();
+        (compressed["before_bytes"].as_u64()? >= compressed["after_bytes"].as_u64()? + 7 * MIB as u64 / 4).then_some(())
+    });
+    assert!(fs::read(other.dir.join("text")).expect("read") == vec![b'a'; 2 * MIB]);
+    fs::remove_file(dir.join("text")).expect("unlink");
+    done(&cluster, "set-attr -R . compression=none");
     poll("no stripes are left", HANGS, || {
         (cluster.stat()["stripes"]["groups"].as_u64().unwrap_or(0) == 0).then_some(())
     });

@@ -66,6 +66,14 @@ fn a_store_in_use_is_erasure_coded_survives_failures_and_returns_space() {
         // The segment of the last object is kept if that is half of it.
         (stripes("data_bytes") <= 6 * MIB && used(&cluster) + 25 * MIB < before).then_some(())
     });
+    s3.put("/coded/text", vec![b'a'; 8 * MIB]).ok();
+    assert_eq!(api.patch("/s3", json!({"compression": "zstd"})).expect(200)["compression"], "zstd");
+    poll("the text takes an eighth", HANGS, || {
+        let compressed = api.get("/space").expect(200)["compressed"].clone();
+        (compressed["before_bytes"].as_u64()? >= compressed["after_bytes"].as_u64()? + 7 * MIB as u64).then_some(())
+    });
+    assert!(s3.get("/coded/text").ok().body == vec![b'a'; 8 * MIB]);
+    cluster.json(&["s3", "set", "--compression", "none"]).expect("set");
     api.patch("/s3", json!({"replicas": "3"})).expect(200);
     await_segments(&api, None, 0);
     check(&s3, 0);

@@ -1,4 +1,4 @@
-//! Erasure-coded volumes: sealing, failures, repair, snapshots of sealed layers, and recovery.
+//! Erasure-coded and compressed volumes: sealing, failures, repair, snapshots of sealed layers, and recovery.
 
 use super::{Disk, KIB, MIB, check, done, json, refused, snapshot_names};
 use cairn_tests::api::Api;
@@ -157,6 +157,55 @@ fn snapshots_clones_and_streams_work_on_sealed_layers() {
     clone.check();
 }
 
+/// Fills a volume with blocks of which a quarter is random.
+fn fill_compressibly(disk: &mut Disk) {
+    for block in disk.content.chunks_mut(4 * KIB) {
+        block.fill(b'a');
+        disk.rng.fill(&mut block[..KIB]);
+    }
+    for (offset, data) in (0..).step_by(MIB).zip(disk.content.chunks(MIB)) {
+        disk.nbd.write_at(data, offset).expect("write");
+    }
+}
+
+/// The bytes of a volume before and after compression.
+fn compressed(cluster: &Cluster, name: &str) -> Option<[usize; 2]> {
+    let shown = json(cluster, &format!("volume show {name}"));
+    let [before, after] = ["before_bytes", "after_bytes"].map(|field| shown["compressed"][field].as_u64());
+    Some([before? as usize, after? as usize])
+}
+
+#[test]
+fn compression_is_switched_on_and_off_while_a_volume_is_in_use() {
+    let mut cluster = Cluster::shared();
+    refused(&cluster, "volume create squeezed 4M --compression lz4", 2, "choose zstd or none");
+    done(&cluster, "template create squeezing compression=zstd");
+    let mut disk = create(&mut cluster, "squeezed", 4 * MIB, "--template squeezing");
+    fill_compressibly(&mut disk);
+    let first = disk.snapshot(&cluster, "first");
+    seal(&cluster, "squeezed");
+    assert_eq!(compressed(&cluster, "squeezed"), Some([4 * MIB, 4 * MIB * 3 / 8]));
+    let shown = json(&cluster, "volume show squeezed");
+    assert_eq!((&shown["compression"], &shown["encoding"]), (&"zstd".into(), &Value::Null));
+    assert!(shown["qos"].is_null() && done(&cluster, "space").contains("Compression has reduced"), "{shown}");
+    disk.zero_in_every_way();
+    disk.write(3 * MIB + 500, 90 * KIB);
+    for (change, is_compressed) in [("encoding=2+1", true), ("compression=none", false), ("compression=zstd", true)] {
+        done(&cluster, &format!("volume set squeezed {change}"));
+        disk.write(MIB + 100, 20 * KIB);
+        seal(&cluster, "squeezed");
+        assert_eq!(compressed(&cluster, "squeezed").is_some(), is_compressed, "after {change}");
+        disk.check();
+        check(&mut cluster, "squeezed@first", &first);
+    }
+    assert_eq!(json(&cluster, "volume clone squeezed@first squeezed-clone")["compression"], "zstd");
+
+    crate::file_layers::create_key(&cluster, "Squeezed");
+    refused(&cluster, "volume create sealed-twice 4M --encrypt Squeezed --compression zstd", 1, "cannot be compressed");
+    let by_default = json(&cluster, "volume create sealed-once 4M --encrypt Squeezed --template squeezing");
+    assert_eq!(by_default["compression"], Value::Null);
+}
+
 #[test]
 #[ignore = "soak"]
 fn the_scheme_of_a_volume_in_use_changes_and_bad_ones_are_refused() {
@@ -248,8 +297,8 @@ fn the_scrub_finds_a_rotten_shard_that_nobody_reads() {
 #[ignore = "soak"]
 fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
     let mut cluster = Cluster::start(HANGS);
-    let mut disk = create(&mut cluster, "saved", 4 * MIB, "--encoding 2+2 --chunk-size 1M");
-    disk.write(0, 3 * MIB);
+    let mut disk = create(&mut cluster, "saved", 4 * MIB, "--encoding 2+2 --compression zstd --chunk-size 1M");
+    fill_compressibly(&mut disk);
     let early = disk.snapshot(&cluster, "early");
     disk.write(MIB, MIB);
     seal(&cluster, "saved");
@@ -261,6 +310,7 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
     disk.write(3 * MIB, 8 * KIB);
     let content = disk.close(&mut cluster);
     let id = json(&cluster, "volume info saved")["id"].to_string();
+    let sizes = compressed(&cluster, "saved").expect("it is compressed");
     let dir = cluster.dir().display().to_string();
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
     let lost = format!(" --removed {}", server_id(&cluster, "cs4"));
@@ -278,6 +328,7 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
         });
         let info = json(&cluster, &format!("volume info {id}"));
         assert_eq!((&info["encoding"], snapshot_names(&cluster, &id)), (&"2+2".into(), vec!["early".to_owned()]));
+        assert_eq!((&info["compression"], compressed(&cluster, &id)), (&"zstd".into(), Some(sizes)));
         let name = info["name"].as_str().expect("a name");
         check(&mut cluster, &format!("{name}@early"), &early);
         check(&mut cluster, name, &content);

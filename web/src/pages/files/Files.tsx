@@ -62,6 +62,7 @@ function Attributes({ values }: { values: Record<string, string> }) {
         {{
           Replicas: values.replicas,
           Encoding: values.encoding,
+          Compression: values.compression,
           "Failure domain": values["failure-domain"],
           Tier: values.tier,
           "Chunk size": size("chunk-size"),

@@ -7,6 +7,7 @@ import { count, withWarnings } from "../../lib/format";
 import { ActionDialog, Dialog } from "../../ui/dialogs";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Loaded } from "../../ui/layout";
+import { COMPRESSIONS } from "../volumes/settings";
 
 interface Subject {
   path: string;
@@ -33,6 +34,8 @@ export function EditAttributes(subject: Subject) {
 function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<string, string> }) {
   const oldScheme = old.encoding?.includes("+") ? old.encoding : (old.replicas ?? "");
   const [scheme, domain, tier] = [useField(oldScheme), useField(old["failure-domain"] ?? ""), useField(old.tier ?? "")];
+  const oldCompression = old.compression ?? "none";
+  const method = useField(oldCompression);
   const recursive = useField(false);
   const redundancy = scheme.value.trim();
   const badScheme = !/^\d+([:+]\d+)?$/.test(redundancy) && "Write replicas as 3 or 3:2, or an encoding as 3+2.";
@@ -42,6 +45,7 @@ function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<strin
     [redundancy.includes("+") ? "encoding" : "replicas"]: wanted(redundancy, oldScheme),
     "failure-domain": wanted(domain.value, old["failure-domain"]),
     tier: wanted(tier.value, old.tier),
+    compression: method.value === oldCompression && !old.compression ? undefined : wanted(method.value, oldCompression),
   };
   const pairs = Object.entries(values).flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`));
   const {
@@ -49,8 +53,9 @@ function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<strin
     encoding,
     "failure-domain": failure_domain,
     tier: newTier,
+    compression,
   }: Partial<Record<string, string>> = values;
-  const body = { replicas, encoding, failure_domain, tier: newTier ? Number(newTier) : undefined };
+  const body = { replicas, encoding, compression, failure_domain, tier: newTier ? Number(newTier) : undefined };
   return (
     <ActionDialog
       title={`Attributes of ${path}`}
@@ -75,8 +80,9 @@ function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<strin
       <Fields>
         <SelectField label="Failure domain" options={DOMAINS} {...domain} />
         <SelectField label="Tier" options={["0", "1", "2", "3"]} {...tier} />
+        {!old.encryption && <SelectField label="Compression" options={COMPRESSIONS} {...method} />}
       </Fields>
-      {isDirectory && <Checkbox label="Also give all three to everything below it" {...recursive} />}
+      {isDirectory && <Checkbox label="Also give these to everything below it" {...recursive} />}
       {path === "/" && <p>New volumes get these too.</p>}
     </ActionDialog>
   );

@@ -82,6 +82,24 @@ function SwitchAccessLog({ isOn }: { isOn: boolean }) {
   );
 }
 
+function SwitchCompression({ isOn }: { isOn: boolean }) {
+  const body = { compression: isOn ? "none" : "zstd" };
+  const wanted = isOn ? "off" : "on";
+  return (
+    <ActionDialog
+      title={`Switch compression ${wanted}`}
+      submit={`Switch ${wanted}`}
+      command={cairn("s3 set", [], body)}
+      run={async () => {
+        await call(api.PATCH("/s3", { body }));
+        return `Compression is ${wanted}.`;
+      }}
+    >
+      <p>Existing objects are converted while they are in use. New ones are compressed once they rest.</p>
+    </ActionDialog>
+  );
+}
+
 type Scheme = Pick<Schemas["S3Status"], "encoding" | "replicas" | "shards_converting">;
 
 function Redundancy({ encoding, replicas, shards_converting: converting }: Scheme) {
@@ -114,6 +132,11 @@ export function S3Status() {
           Access log
         </Action>
       )}
+      {status.data?.compression && (
+        <Action needs="admin" dialog={<SwitchCompression isOn={status.data.compression !== "none"} />}>
+          Compression
+        </Action>
+      )}
       <Action needs="admin" dialog={<SetRedundancy before={before} />}>
         Set redundancy
       </Action>
@@ -138,6 +161,7 @@ export function S3Status() {
                       </Status>
                     ),
                   Redundancy: <Redundancy {...scheme} />,
+                  Compression: scheme.compression === "zstd" ? "zstd" : "Off",
                   Users: count(users),
                   Buckets: count(buckets),
                   Objects: count(usage.objects),

@@ -21,6 +21,7 @@ const UNSET = <None>Default</None>;
 const COLUMNS: Columns<Template> = [
   { title: "Name", cell: ({ name }) => name },
   { title: "Replicas", width: 110, cell: ({ replicas, encoding }) => encoding ?? replicas ?? UNSET },
+  { title: "Compression", width: 120, cell: ({ compression }) => compression ?? UNSET },
   { title: "Failure domain", width: 140, cell: (row) => row.failure_domain ?? UNSET },
   { title: "Tier", width: 100, cell: ({ tier }) => tier ?? UNSET },
   { title: "Fast replicas", width: 120, cell: ({ qos }) => describeFastReplicas(qos) ?? <None /> },

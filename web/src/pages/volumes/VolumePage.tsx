@@ -24,7 +24,7 @@ import { VolumeDisks, useDisks } from "./Disks";
 import { Health } from "./Health";
 import { ExportAction } from "./images";
 import { describeEffective, describeFastReplicas, describeQos } from "./qos";
-import { describeLimits } from "./settings";
+import { describeCompressed, describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { VolumeExports } from "./VolumeExports";
 import { VolumeProtection } from "./VolumeProtection";
@@ -80,7 +80,7 @@ function Details({ volume }: { volume: Volume }) {
         Flatten
       </Action>
       <ExportAction volume={volume} snapshots={names ?? []} />
-      {volume.encoding && (
+      {(volume.encoding ?? volume.compression) && (
         <Action needs="operator" dialog={<SealVolume volume={volume} />}>
           Seal
         </Action>
@@ -149,6 +149,8 @@ function Details({ volume }: { volume: Volume }) {
         <Facts>
           {{
             Encoding: volume.encoding && `${volume.encoding}, ${bytes(volume.sealed_bytes)} sealed`,
+            Compression: volume.compression,
+            Compressed: space.data?.compressed && describeCompressed(space.data.compressed),
             Replicas: volume.replicas.replace(/:(\d+)/, ", at least $1 for writes"),
             Placement: `One ${volume.encoding ? "shard" : "replica"} per ${volume.failure_domain}, tier ${volume.tier}`,
             "Fast replicas": describeFastReplicas(volume.qos),

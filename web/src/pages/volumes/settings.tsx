@@ -1,12 +1,14 @@
 // The settings that volumes and templates share: their fields, their request body and their command-line form.
 
-import { bandwidth, count, dateTime, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
+import type { Schemas } from "../../api/client";
+import { bandwidth, bytes as size, count, dateTime, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { type Qos, describeQos, useQos } from "./qos";
 
 export interface Settings {
   replicas?: string | null;
   encoding?: string | null;
+  compression?: string | null;
   failure_domain?: string | null;
   tier?: number | null;
   iops_limit?: number | null;
@@ -15,14 +17,18 @@ export interface Settings {
 }
 
 const DOMAINS = ["disk", "host", "rack", "row", "room", "site"];
+export const COMPRESSIONS = [
+  ["none", "Off"],
+  ["zstd", "zstd"],
+] as const;
 const TIERS = ["0", "1", "2", "3"];
 export const SIZE_FORM = "Enter a size such as 512M, 10G or 1.5T.";
 const BLOCK_SIZE = 4096;
 
 /** A volume's size from text, rounded up to whole blocks; undefined unless it is a positive size. */
 export function parseVolumeSize(text: string): number | undefined {
-  const size = parseSize(text);
-  return size ? Math.ceil(size / BLOCK_SIZE) * BLOCK_SIZE : undefined;
+  const parsed = parseSize(text);
+  return parsed ? Math.ceil(parsed / BLOCK_SIZE) * BLOCK_SIZE : undefined;
 }
 
 /**
@@ -32,6 +38,7 @@ export function parseVolumeSize(text: string): number | undefined {
 export function useSettings(initial: Settings = {}, blank?: string) {
   // One field takes both, because either replaces the other.
   const replicas = useField(initial.encoding ?? initial.replicas ?? "");
+  const compression = useField(initial.compression ?? "");
   const domain = useField(initial.failure_domain ?? "");
   const tier = useField(String(initial.tier ?? ""));
   const iops = useField(initial.iops_limit ? String(initial.iops_limit) : "");
@@ -46,6 +53,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
   const changes = {
     replicas: scheme?.includes("+") ? undefined : scheme,
     encoding: scheme?.includes("+") ? scheme : undefined,
+    compression: ifChanged(compression.value || undefined, initial.compression),
     failure_domain: ifChanged(domain.value || undefined, initial.failure_domain),
     tier: ifChanged(parseCount(tier.value), initial.tier),
     iops_limit: ifChanged(limit(iops.value, parseCount, initial.iops_limit), initial.iops_limit),
@@ -55,6 +63,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
   const options = {
     replicas: changes.replicas,
     encoding: changes.encoding,
+    compression: changes.compression,
     "failure-domain": changes.failure_domain,
     tier: changes.tier,
     "iops-limit": changes.iops_limit,
@@ -66,7 +75,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
     bytes:
       bytes.value.trim() !== "" && parseRate(bytes.value) === undefined && "Enter the bandwidth in bytes, as in 200M.",
   };
-  const orDefault = (values: string[], before: unknown) =>
+  const orDefault = (values: readonly (string | readonly [string, string])[], before: unknown) =>
     before == null ? [["", blank ?? "Default"] as const, ...values] : values;
   return {
     changes,
@@ -89,6 +98,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
           />
           <SelectField label="Failure domain" options={orDefault(DOMAINS, initial.failure_domain)} {...domain} />
           <SelectField label="Tier" options={orDefault(TIERS, initial.tier)} {...tier} />
+          <SelectField label="Compression" options={orDefault(COMPRESSIONS, initial.compression)} {...compression} />
         </Fields>
         {qos.placementFields}
       </>
@@ -126,6 +136,10 @@ export function timeStamp(): string {
 
 export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes, qos }: Settings): string {
   return [iops && `${count(iops)} IOPS`, bytes && bandwidth(bytes), ...describeQos(qos)].filter(Boolean).join(", ");
+}
+
+export function describeCompressed({ before_bytes: before, after_bytes: after }: Schemas["Compressed"]): string {
+  return `${size(before)} to ${size(after)} (${(before / after).toFixed(2)} times)`;
 }
 
 export function tagText([key, value]: [string, string]): string {

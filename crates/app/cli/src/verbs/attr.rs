@@ -59,8 +59,8 @@ pub struct SetAttrArgs {
     /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
     /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
-    /// `chunk-size=SIZE`; on a directory, `quota-bytes=SIZE|none` and `quota-files=N|none`; on an empty one,
-    /// `encryption=KEY|none`.
+    /// `chunk-size=SIZE`, `compression=zstd|none`; on a directory, `quota-bytes=SIZE|none` and `quota-files=N|none`; on
+    /// an empty one, `encryption=KEY|none`.
     #[arg(required = true)]
     pairs: Vec<String>,
 }

@@ -29,6 +29,7 @@ use cairn_objects::catalog::{Catalog, Quota, RateLimits};
 use cairn_objects::model::Versioning;
 use cairn_types::{InodeId, Redundancy, Timestamp};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::stripes::Encoding;
 use clap::{Args, Subcommand};
 
@@ -48,7 +49,7 @@ pub enum S3Command {
     /// Shows the gateways, their shards and the sums of the store.
     #[command(add = Facts::READS)]
     Status,
-    /// Sets how objects are protected, the access log or the hosts of websites. Objects are converted while in use.
+    /// Sets how objects are stored, the access log or the hosts of websites. Objects are converted while in use.
     #[command(group(clap::ArgGroup::new("scheme").required(true)))]
     #[command(add = Facts::changes("PATCH /s3", Destroys::Nothing))]
     Set {
@@ -58,6 +59,9 @@ pub enum S3Command {
         /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
         #[arg(long, group = "scheme")]
         replicas: Option<Redundancy>,
+        /// Compresses objects once they rest: zstd or none. It needs an agent.
+        #[arg(long, value_name = "METHOD", group = "scheme")]
+        compression: Option<Compression>,
         /// Whether each gateway logs its requests to a file on its host.
         #[arg(long, value_name = "SWITCH", group = "scheme", value_parser = ["on", "off"])]
         access_log: Option<String>,
@@ -273,6 +277,9 @@ pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
         S3Command::Split { shards } => change_store(context, async |it| it.set_shards(*shards).await),
         S3Command::Set { access_log: Some(switch), .. } => {
             change_store(context, async |it| it.set_access_log(switch == "on").await)
+        }
+        S3Command::Set { compression: Some(compression), .. } => {
+            change_store(context, async |it| it.set_compression(*compression).await)
         }
         S3Command::Set { add_website_host: Some(host), .. } => {
             change_store(context, async |it| it.add_website_host(host).await)
@@ -540,6 +547,7 @@ fn print_status(status: Status) {
     print_fields([
         ("shards", shards),
         ("redundancy", scheme + &converting),
+        ("compression", status.compression.to_owned()),
         ("users", status.users.to_string()),
         ("buckets", status.buckets.to_string()),
         ("objects", status.usage.objects.to_string()),

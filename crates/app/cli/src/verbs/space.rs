@@ -19,6 +19,7 @@ fn print(report: SpaceReport) {
     let used = format_size(report.used_bytes);
     let capacity = format_size(report.capacity_bytes);
     println!("{used} of {capacity} are used, with replicas and parity");
+    report.compressed.iter().for_each(|compressed| println!("Compression has reduced {compressed}"));
     report.repair_warning.iter().for_each(|warning| println!("[WARN] {}", escape(warning)));
     report.trash_advice().iter().for_each(|advice| println!("{advice}"));
     let cells = |it: &SpaceHolder| [it.kind.name().to_owned(), format_size(it.raw_bytes).to_string()];

@@ -21,7 +21,8 @@ pub enum TemplateVerb {
     Create {
         /// Name of the template.
         name: String,
-        /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=LEVEL`, `tier=0..3`, `chunk-size=SIZE`,
+        /// `replicas=N[:M]` or `encoding=M+N`, `compression=zstd|none`,
+        /// `failure-domain=LEVEL`, `tier=0..3`, `chunk-size=SIZE`,
         /// `iops-limit=N`, `bandwidth-limit=SIZE`, and the fast replicas and further limits of `volume set`.
         pairs: Vec<String>,
     },

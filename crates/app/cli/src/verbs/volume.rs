@@ -103,7 +103,8 @@ pub enum VolumeVerb {
         /// Name or id of the volume.
         #[arg(add = Mark::Volume)]
         name: String,
-        /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
+        /// `replicas=N[:M]` or `encoding=M+N`, `compression=zstd|none`,
+        /// `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
         /// `iops-limit=N`, `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag
         /// removes it. For a hybrid volume: `fast-tier=0..3`, `fast-replicas=N`. Further limits: `iops-per-gib=N` and
         /// `bandwidth-per-gib=SIZE`; any of the four limits after `read-` or `write-`; `burst-iops=N`,
@@ -198,7 +199,7 @@ pub enum VolumeVerb {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Erasure-codes what a volume with an encoding holds now, and frees overwritten data. An agent does the work.
+    /// Erasure-codes or compresses what a volume holds now, and frees overwritten data. An agent does the work.
     #[command(add = Facts::changes("POST /volumes/{volume}/seal", Destroys::Nothing).for_operators())]
     Seal {
         /// Name or id of the volume.

@@ -14,7 +14,7 @@ pub const SNAPSHOTS_MAX: usize = 500;
 /// The name under which a root shows its snapshots.
 pub const SNAPSHOTS_DIRECTORY: &[u8] = b".snapshots";
 /// The attributes that can be changed in a snapshot.
-pub const REDUNDANCY_ATTRIBUTES: [&str; 4] = ["replicas", "encoding", "failure-domain", "tier"];
+pub const REDUNDANCY_ATTRIBUTES: [&str; 5] = ["replicas", "encoding", "compression", "failure-domain", "tier"];
 /// A mount that has paused for so long aborts the attempt.
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Most entries in one [`DirectorySnapshotReply::Entries`].

@@ -102,7 +102,7 @@ pub struct Chain {
     pub limits: Limits,
     /// A cut that waits for the holder of the head.
     pub cut: Option<PendingCut>,
-    /// The erasure coding scheme of the volume.
+    /// How the frozen layers of the volume are sealed.
     pub encoding: Option<Encoding>,
 }
 

@@ -1,10 +1,11 @@
-//! Quality of service of a block volume: its fast replicas, and its limits beyond [`Limits`].
+//! Quality of service of a block volume: its fast replicas, its compression, and its limits beyond [`Limits`].
 //!
 //! The structs of the catalog are frozen, so these settings travel in them as tags that begin with [`TAG_PREFIX`].
 //! Design: `docs/design/qos.md`.
 
 use super::MdsError;
 use super::catalog::Limits;
+use super::compression::{COMPRESSION, Compression};
 use cairn_types::Duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -29,10 +30,13 @@ pub enum Unit {
     OperationsPerSecond,
     BytesPerSecond,
     Seconds,
+    /// One stands for Zstandard.
+    Compression,
 }
 
 /// The keys of all settings, in the order in which they are shown.
 pub const KEYS: &[(&str, Unit)] = &[
+    (COMPRESSION, Unit::Compression),
     (FAST_TIER, Unit::Tier),
     (FAST_REPLICAS, Unit::Replicas),
     ("read_iops_limit", Unit::OperationsPerSecond),
@@ -126,6 +130,7 @@ impl Qos {
                 (Some(Unit::Replicas), 0 | 15..) => "1 to 14; fast-tier=0 removes the fast replicas",
                 (Some(Unit::BytesPerSecond), 1..4096) => "at least 4096 bytes per second, or 0 for none",
                 (Some(Unit::Seconds), 86_401..) => "at most 86400, which is one day",
+                (Some(Unit::Compression), 2..) => "zstd or none",
                 _ => continue,
             };
             return Err(MdsError::Invalid(format!("{} is {rule}", key.replace('_', "-"))));
@@ -143,6 +148,23 @@ impl Qos {
         self.0.insert(key.to_owned(), value);
     }
 
+    /// The compression, if it is present.
+    pub fn compression(&self) -> Option<Compression> {
+        self.get(COMPRESSION).map(|value| Compression::when(value > 0))
+    }
+
+    /// These settings with that compression, if one is given.
+    #[must_use]
+    pub fn with_compression(mut self, compression: Option<Compression>) -> Self {
+        self.0.extend(compression.map(|it| (COMPRESSION.to_owned(), it.is_on().into())));
+        self
+    }
+
+    /// Removes the compression, which the API shows as a field of its own.
+    pub fn take_compression(&mut self) -> Option<Compression> {
+        self.0.remove(COMPRESSION).map(|value| Compression::when(value > 0))
+    }
+
     /// True when no setting is present.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -157,13 +179,13 @@ impl Qos {
         defaults
     }
 
-    /// Only the settings of the fast replicas.
+    /// Only the settings of the fast replicas, and the compression.
     #[must_use]
     pub fn placement(&self) -> Self {
         self.select(is_placement)
     }
 
-    /// All but the settings of the fast replicas.
+    /// All but the [placement](Qos::placement).
     #[must_use]
     pub fn limits(&self) -> Self {
         self.select(|key| !is_placement(key))
@@ -217,5 +239,5 @@ impl Qos {
 }
 
 fn is_placement(key: &str) -> bool {
-    key == FAST_TIER || key == FAST_REPLICAS
+    [FAST_TIER, FAST_REPLICAS, COMPRESSION].contains(&key)
 }

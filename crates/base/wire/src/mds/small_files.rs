@@ -56,7 +56,7 @@ pub struct StorageClass {
 impl StorageClass {
     /// A number that differs between classes.
     pub fn key(self) -> u64 {
-        let (data, parity) = self.encoding.map_or((0, 0), |encoding| (encoding.data, encoding.parity));
+        let [data, parity] = self.encoding.map_or([0, 0], Encoding::to_bytes);
         u64::from_be_bytes([0, 0, self.replicas, self.minimum, self.domain as u8, self.tier, data, parity])
     }
 }

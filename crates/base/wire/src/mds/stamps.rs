@@ -33,6 +33,9 @@ impl MdsRequest {
             | Self::Job(jobs::JobRequest::Wait { .. }) => Level(5),
             Self::Job(jobs::JobRequest::ClaimRepair) | Self::Layer(layers::LayerRequest::LongChains) => Level(6),
             Self::Layer(layers::LayerRequest::File(FileLayerRequest::HasAppends { .. })) => Level(7),
+            Self::Stripe(
+                stripes::StripeRequest::DraftCommitCompressed { .. } | stripes::StripeRequest::Compressed { .. },
+            ) => Level(7),
             Self::Job(jobs::JobRequest::Moves { .. }) => Level(4),
             Self::Replicas(_) | Self::CsDurable { .. } | Self::MdsTopology => Level(4),
             Self::Service(services::ServiceRequest::Watch { .. }) => Level(4),

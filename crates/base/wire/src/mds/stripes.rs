@@ -1,6 +1,7 @@
 //! Erasure coding: schemes, sealed layers and their stripe groups. Design: `docs/design/erasure-coding.md`.
 
 use super::ChunkEntry;
+use super::compression::{CompressedBytes, Compression};
 use cairn_types::{Epoch, FailureDomain, LayerId, Redundancy, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -12,12 +13,49 @@ pub const SHARDS_MAX: u8 = 32;
 pub const PARITY_MAX: u8 = cairn_types::redundancy::REPLICAS_MAX - 1;
 
 /// An erasure coding scheme, `M+N`. It survives the loss of any N failure domains.
+///
+/// For a volume's frozen layers it also says whether they are compressed: see [`Encoding::of_layers`]. Users give and
+/// see only schemes without that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredEncoding", into = "StoredEncoding")]
 pub struct Encoding {
     /// M, the number of data shards.
     pub data: u8,
     /// N, the number of parity shards.
     pub parity: u8,
+    /// How the blocks are compressed before they are cut into stripes.
+    pub compression: Compression,
+    /// The volume has replicas, and is sealed as 1+N only to be compressed.
+    pub stands_for_replicas: bool,
+}
+
+/// The structs that hold an encoding are frozen, so two high bits of `parity` carry the other fields.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Encoding")]
+struct StoredEncoding {
+    data: u8,
+    parity: u8,
+}
+
+const COMPRESSED_BIT: u8 = 0x80;
+const REPLICAS_BIT: u8 = 0x40;
+
+impl From<StoredEncoding> for Encoding {
+    fn from(StoredEncoding { data, parity }: StoredEncoding) -> Self {
+        Self {
+            data,
+            parity: parity & !(COMPRESSED_BIT | REPLICAS_BIT),
+            compression: Compression::when(parity & COMPRESSED_BIT != 0),
+            stands_for_replicas: parity & REPLICAS_BIT != 0,
+        }
+    }
+}
+
+impl From<Encoding> for StoredEncoding {
+    fn from(encoding: Encoding) -> Self {
+        let [data, parity] = encoding.to_bytes();
+        Self { data, parity }
+    }
 }
 
 /// A scheme that does not exist.
@@ -32,13 +70,53 @@ pub enum EncodingError {
 }
 
 impl Encoding {
-    /// Checks the fields, which may have come over the wire.
+    /// The scheme `data+parity`, unchecked.
+    pub const fn new(data: u8, parity: u8) -> Self {
+        Self { data, parity, compression: Compression::None, stands_for_replicas: false }
+    }
+
+    /// How the frozen layers of a volume with these attributes are sealed; none if they stay replicated.
+    pub fn of_layers(scheme: Option<Self>, replicas: u8, compression: Compression) -> Option<Self> {
+        let as_replicas = Self { stands_for_replicas: true, ..Self::new(1, replicas.saturating_sub(1)) };
+        Some(Self { compression, ..scheme.or(compression.is_on().then_some(as_replicas))? })
+    }
+
+    /// The scheme and the compression from which [`Encoding::of_layers`] has made this.
+    pub fn attributes(of_layers: Option<Self>) -> (Option<Self>, Compression) {
+        let scheme = of_layers.filter(|it| !it.stands_for_replicas).map(|it| Self::new(it.data, it.parity));
+        (scheme, of_layers.map_or(Compression::None, |it| it.compression))
+    }
+
+    /// Checks a scheme, which may have come over the wire.
     ///
     /// # Errors
     /// [`EncodingError::Range`].
     pub fn check(self) -> Result<Self, EncodingError> {
-        let is_valid = self.data >= 1 && self.parity <= PARITY_MAX && self.shards() <= SHARDS_MAX.into();
-        if is_valid { Ok(self) } else { Err(EncodingError::Range) }
+        let is_in_range = self.data >= 1 && self.parity <= PARITY_MAX && self.shards() <= SHARDS_MAX.into();
+        if is_in_range && self == Self::new(self.data, self.parity) { Ok(self) } else { Err(EncodingError::Range) }
+    }
+
+    /// True when [`Encoding::of_layers`] can have made it from valid attributes.
+    pub fn is_of_layers(self) -> bool {
+        let (scheme, compression) = Self::attributes(Some(self));
+        Self::new(self.data, self.parity).check().is_ok()
+            && Self::of_layers(scheme, self.parity + 1, compression) == Some(self)
+    }
+
+    /// As it is stored.
+    pub fn to_bytes(self) -> [u8; 2] {
+        let compressed = if self.compression.is_on() { COMPRESSED_BIT } else { 0 };
+        let replicas = if self.stands_for_replicas { REPLICAS_BIT } else { 0 };
+        [self.data, self.parity | compressed | replicas]
+    }
+
+    /// The attributes that ask for it, for a message.
+    pub fn describe(self) -> String {
+        if self.stands_for_replicas {
+            format!("compression with replicas={}", self.shards())
+        } else {
+            format!("encoding={self}")
+        }
     }
 
     /// The number of data and parity shards together.
@@ -69,7 +147,7 @@ impl FromStr for Encoding {
             digits => digits.parse().map_err(|_| EncodingError::Range),
         };
         let (data, parity) = text.split_once('+').ok_or_else(syntax)?;
-        Self { data: number(data)?, parity: number(parity)? }.check()
+        Self::new(number(data)?, number(parity)?).check()
     }
 }
 
@@ -88,7 +166,7 @@ pub struct SealedForm {
 #[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SealedInfo {
     pub form: SealedForm,
-    /// The number of blocks that it stores.
+    /// The number of blocks that it stores, after compression.
     pub blocks: u64,
     /// The number of its stripe groups.
     pub groups: u64,
@@ -186,6 +264,10 @@ pub enum StripeRequest {
     RepairCommit { job: u64, group: u64, shards: Vec<(u8, VolumeId)> },
     /// The owner of a sealing job has pruned stripes of this layer, which now stores so many `blocks`.
     Pruned { data: VolumeId, blocks: u64 },
+    /// As `DraftCommit`, for a compressed draft whose blocks expand to `plain_blocks`.
+    DraftCommitCompressed { data: VolumeId, blocks: u64, plain_blocks: u64 },
+    /// Sums over the compressed layers of a volume, or of the cluster; answered by [`StripeReply::Compressed`].
+    Compressed { volume: Option<VolumeId> },
 }
 
 /// How much a sealing job does.
@@ -220,18 +302,42 @@ pub enum StripeReply {
         sealed: SealedInfo,
         chunk_size: u64,
     },
+    Compressed(CompressedBytes),
 }
 
 impl StripeRequest {
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Counts | Self::Group { .. } | Self::Volumes { .. } | Self::Plan { .. })
+        matches!(
+            self,
+            Self::Counts | Self::Group { .. } | Self::Volumes { .. } | Self::Plan { .. } | Self::Compressed { .. }
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compression_is_stored_in_bits_that_no_scheme_has() {
+        let wide = Encoding::new(3, 2);
+        for (scheme, compression, bytes) in [
+            (Some(wide), Compression::None, [3, 2]),
+            (Some(wide), Compression::Zstd, [3, 0x82]),
+            (None, Compression::Zstd, [1, 0xc2]),
+        ] {
+            let of_layers = Encoding::of_layers(scheme, 3, compression).unwrap();
+            assert_eq!(crate::encode(&of_layers), bytes);
+            assert_eq!(Encoding::attributes(crate::decode("encoding", &bytes).ok()), (scheme, compression));
+            assert!(of_layers.is_of_layers());
+            assert_eq!(of_layers.check().is_err(), compression.is_on(), "a request carries only a scheme");
+        }
+        assert_eq!(Encoding::of_layers(None, 3, Compression::None), None);
+        for bytes in [[1, 0x42], [2, 0xc2], [0, 0x82], [1, 0xcf]] {
+            assert!(!crate::decode::<Encoding>("encoding", &bytes).unwrap().is_of_layers(), "{bytes:?}");
+        }
+    }
 
     #[test]
     fn schemes_are_parsed_and_checked() {

@@ -3,7 +3,7 @@
 use super::blobs::{Extent, SegmentUse};
 use super::versions::next_sequence;
 use crate::index::Worker;
-use crate::scheme::Scheme;
+use crate::scheme::Form;
 use crate::{Error, keys};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env::{Buf, BufMut};
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub const SEGMENT_SIZE: u64 = 1 << 30;
-/// In a store with an encoding, a segment takes no more pieces after this long without one, if it has this size.
+/// In a store that seals, a segment takes no more pieces after this long without one, if it has this size.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 const PAUSED_SIZE_MIN: u64 = 64 << 20;
 
@@ -58,11 +58,11 @@ impl<V: Volumes> Segments<V> {
     }
 
     /// The segments from number `first` on that take no more pieces, ascending. The current one joins them if it is
-    /// older than the scheme at `revision`, or has waited for long to be erasure-coded.
-    pub async fn closed(&self, index: &Worker, first: u64, scheme: Scheme, revision: u64) -> Result<Vec<u64>, Error> {
+    /// older than `form`, or has waited for long to be sealed.
+    pub async fn closed(&self, index: &Worker, first: u64, form: Form) -> Result<Vec<u64>, Error> {
         let _creating = self.creating.lock().await;
-        let has_paused = matches!(scheme, Scheme::Encoding(_)) && self.appended.get().elapsed() > PAUSE_MAX;
-        let is_over = |end: u64| self.current_revision.get() < revision || (has_paused && end >= PAUSED_SIZE_MIN);
+        let has_paused = form.seals() && self.appended.get().elapsed() > PAUSE_MAX;
+        let is_over = |end: u64| self.current_revision.get() < form.revision || (has_paused && end >= PAUSED_SIZE_MIN);
         self.current.set(self.current.get().filter(|(_, end)| !is_over(*end)));
         let current = self.current();
         let list = index.run(move |index| {
@@ -71,6 +71,11 @@ impl<V: Volumes> Segments<V> {
             all.map(|entry| keys::number_of(&entry?.0)).collect::<Result<Vec<u64>, Error>>()
         });
         Ok(list.await?.into_iter().filter(|segment| current.is_none_or(|current| *segment < current)).collect())
+    }
+
+    /// The current segment, if it has taken no piece for long.
+    pub fn resting(&self) -> Option<u64> {
+        self.current().filter(|_| self.appended.get().elapsed() > PAUSE_MAX)
     }
 
     async fn reserve(&self, index: &Worker, len: u32) -> Result<Extent, Error> {

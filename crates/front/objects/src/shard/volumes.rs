@@ -3,7 +3,7 @@
 use super::segments::{SEGMENT_SIZE, Volumes};
 use crate::Error;
 use crate::catalog::{Layout, VOLUME_PREFIX, create_volume};
-use crate::scheme::{SCHEME, Scheme};
+use crate::scheme::{Form, Scheme};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_export::{Cluster, Volume};
 use cairn_service::Store;
@@ -71,12 +71,12 @@ impl ClusterVolumes {
 impl Volumes for ClusterVolumes {
     /// A segment is replicated while it fills, so that it becomes one sealed layer and not many.
     async fn create(&self, segment: u64) -> Result<(VolumeId, u64), Error> {
-        let scheme = self.store.get::<Scheme>(SCHEME).await?;
-        let settings = scheme.as_ref().map(|it| it.value.replicated()).unwrap_or_default();
+        let form = Form::read(&self.store).await?;
+        let settings = form.scheme.map(Scheme::replicated).unwrap_or_default();
         let volume =
             create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone(), settings).await?;
         self.volume(segment).await?;
-        Ok((volume, scheme.map_or(0, |it| it.revision)))
+        Ok((volume, form.revision))
     }
 
     async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error> {

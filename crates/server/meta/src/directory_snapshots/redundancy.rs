@@ -10,6 +10,7 @@ use crate::storage::keys;
 use crate::storage::record::Policy;
 use crate::storage::versioned::decode_row;
 use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::compression::COMPRESSION;
 use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply as Reply, REDUNDANCY_ATTRIBUTES};
 use cairn_wire::mds::{InodeKind, MdsError};
 
@@ -25,6 +26,9 @@ pub(super) fn set(
 ) -> Answer {
     if let Some((key, _)) = pairs.iter().find(|(key, _)| !REDUNDANCY_ATTRIBUTES.contains(&key.as_str())) {
         return Err(MdsError::Invalid(format!("`{}` cannot be changed in a snapshot", truncated(key))));
+    }
+    if pairs.iter().any(|(key, _)| key == COMPRESSION) {
+        crate::stripes::compression::check_level(namespace.tx)?;
     }
     let prefix = [&keys::one(keys::SAVED, root.0)[..], &[keys::INODE]].concat();
     let page = namespace.tx.kv().scan(&[&prefix[..], after, &[0]].concat(), &keys::after(&prefix), PAGE_ROWS_MAX);
@@ -63,7 +67,10 @@ fn set_inode(namespace: &mut NamespaceHandler<'_>, id: InodeId, pairs: &[(String
         return Ok(());
     }
     let ctime = inode.ctime_ns();
-    namespace.storage_set(id, inode, pairs, ctime)?;
+    // As in the live tree, compression passes over what is encrypted.
+    let is_encrypted = crate::namespace::storage::key_of(namespace.tx, id).is_some();
+    let pairs = Vec::from_iter(pairs.iter().filter(|(key, _)| !is_encrypted || key != COMPRESSION).cloned());
+    namespace.storage_set(id, inode, &pairs, ctime)?;
     let policy = namespace.tx.inode(id)?.policy;
     let Some(head) = layers::extras(namespace.tx, VolumeId::of_inode(id)).head else { return Ok(()) };
     let chain: Vec<_> = layers::ancestry(namespace.tx, head).collect();

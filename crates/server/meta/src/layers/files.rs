@@ -17,6 +17,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::{catalog, chunks, leases};
 use cairn_types::{BLOCK_SIZE_U64, ClientId, InodeId, LayerId, VolumeId};
+use cairn_wire::mds::compression::COMPRESSED_FILE_SIZE_MIN;
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::file_layers::{FileLayerRequest, FileLayers, SEALED_FILE_SIZE_MIN};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerReply, LayerState, Marker};
@@ -209,7 +210,9 @@ pub(crate) fn is_layered_file(tx: &Tx, id: InodeId, inode: &Inode) -> bool {
 
 /// True for a file that stays replicated whatever its encoding. One that was sealed before stays so.
 pub(crate) fn is_small_file(tx: &Tx, volume: VolumeId) -> bool {
-    file_inode(tx, volume).is_ok_and(|inode| inode.size < SEALED_FILE_SIZE_MIN)
+    let is_compressed = || layers::extras(tx, volume).encoding.is_some_and(|it| it.compression.is_on());
+    let is_small = |size: u64| size < SEALED_FILE_SIZE_MIN && (size < COMPRESSED_FILE_SIZE_MIN || !is_compressed());
+    file_inode(tx, volume).is_ok_and(|inode| is_small(inode.size))
         && layers::layers_of(tx, volume).all(|(_, layer)| stripes::sealed(tx, layer.data).is_none())
 }
 

@@ -137,8 +137,8 @@ pub(crate) fn refuse_if_layered(tx: &Tx, volume: VolumeId) -> Result<(), MdsErro
     files::refuse_if_layered_file(tx, volume, &inode)?;
     if inode.kind == InodeKind::Volume && layers::extras(tx, volume).encoding.is_some() {
         return Err(MdsError::Refused(format!(
-            "{volume} is erasure-coded, and this program cannot read layers: open it through cairn-export, or with \
-             `cairn nbd serve`"
+            "{volume} is erasure-coded or compressed, and this program cannot read layers: open it through \
+             cairn-export, or with `cairn nbd serve`"
         )));
     }
     if inode.kind == InodeKind::Volume

@@ -8,7 +8,7 @@ use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
-use cairn_wire::mds::file_layers::SEALED_FILE_SIZE_MIN;
+use cairn_wire::mds::compression::COMPRESSED_FILE_SIZE_MIN;
 use cairn_wire::mds::services::Change;
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ impl Meta {
         // Only now is it known which of them have an encoding.
         changes.retain(|change| {
             if let Change::Encoded(volume) = change {
-                layers::extras(&self.tx, *volume).encoding.is_some()
+                layers::extras(&self.tx, *volume).encoding.is_some() && !layers::files::is_small_file(&self.tx, *volume)
             } else {
                 true
             }
@@ -58,7 +58,7 @@ impl Tx {
 
     /// An inode was written. A change to the data volume of a layer is a change to the layer's volume.
     pub(crate) fn note_inode(&mut self, id: InodeId, inode: &Inode) {
-        if inode.kind == InodeKind::File && inode.size >= SEALED_FILE_SIZE_MIN {
+        if inode.kind == InodeKind::File && inode.size >= COMPRESSED_FILE_SIZE_MIN {
             self.changes.insert(Change::Encoded(VolumeId(id.0)));
         }
         if inode.kind != InodeKind::Volume {

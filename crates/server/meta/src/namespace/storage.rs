@@ -1,6 +1,6 @@
-//! The encoding and the encryption key of files and directories, and how new inodes inherit them.
+//! The encoding, the compression and the encryption key of files and directories, and how new inodes inherit them.
 //!
-//! Both are kept in the inode's [`VolumeExtras`](crate::storage::versioned::VolumeExtras), except that the key of a
+//! They are kept in the inode's [`VolumeExtras`](crate::storage::versioned::VolumeExtras), except that the key of a
 //! file with layers is in their marker.
 
 use crate::command::Answer;
@@ -10,9 +10,11 @@ use crate::namespace::tree;
 use crate::packs;
 use crate::state::{errno, posix, truncated};
 use crate::storage::record::{Inode, Policy};
+use crate::stripes::compression;
 use crate::tx::Tx;
 use crate::volume::details;
 use cairn_types::{InodeId, Timestamp, VolumeId};
+use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
@@ -65,13 +67,19 @@ impl NamespaceHandler<'_> {
         if ["replicas", "encoding"].iter().all(|name| pairs.clone().any(|(key, _)| key == *name)) {
             return Err(MdsError::Invalid("give either replicas or encoding, not both".into()));
         }
+        let (mut scheme, old_compression) = Encoding::attributes(extras.encoding);
+        let mut asked = None;
         for (name, value) in pairs {
             match name {
                 "encoding" => {
                     let encoding =
                         truncated(value).parse::<Encoding>().map_err(|error| MdsError::Invalid(error.to_string()))?;
                     policy.set_redundancy(encoding.redundancy());
-                    extras.encoding = Some(encoding);
+                    scheme = Some(encoding);
+                }
+                COMPRESSION => {
+                    compression::check_level(self.tx)?;
+                    asked = Some(value.parse::<Compression>().map_err(MdsError::Invalid)?);
                 }
                 "encryption" => match wanted_key(self.tx, id, &inode, value)? {
                     Some(key) if inode.kind == InodeKind::Directory => {
@@ -82,10 +90,14 @@ impl NamespaceHandler<'_> {
                 },
                 _ => {
                     policy.set(name, &truncated(value))?;
-                    extras.encoding.take_if(|_| name == "replicas");
+                    scheme.take_if(|_| name == "replicas");
                 }
             }
         }
+        let is_encrypted =
+            extras.tags.contains_key(KEY_TAG) || (inode.kind == InodeKind::File && key_of(self.tx, id).is_some());
+        let compression = compression::choose(asked, old_compression, is_encrypted)?;
+        extras.encoding = Encoding::of_layers(scheme, policy.replicas, compression);
         self.stripes().change_volume(volume, inode, policy, extras, now)?;
         Ok(MdsReply::Done)
     }
@@ -136,10 +148,13 @@ pub(crate) fn storage_pairs(tx: &Tx, id: InodeId, inode: &Inode) -> Vec<(String,
     if inode.kind == InodeKind::Volume {
         return Vec::new();
     }
-    let encoding = layers::extras(tx, VolumeId::of_inode(id))
-        .encoding
-        .map(|encoding| ("encoding".to_owned(), encoding.to_string()));
-    encoding.into_iter().chain(key_of(tx, id).map(|key| ("encryption".to_owned(), key.to_string()))).collect()
+    let (scheme, compression) = Encoding::attributes(layers::extras(tx, VolumeId::of_inode(id)).encoding);
+    let all = [
+        ("encoding", scheme.map(|scheme| scheme.to_string())),
+        (COMPRESSION, compression.is_on().then(|| compression.to_string())),
+        ("encryption", key_of(tx, id).map(|key| key.to_string())),
+    ];
+    all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
 /// The key that `value` names, if the inode may have it.

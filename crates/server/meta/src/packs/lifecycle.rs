@@ -54,7 +54,9 @@ pub(super) fn spare_key(id: VolumeId, pack: &Pack) -> [u8; 17] {
 
 impl PackHandler<'_> {
     pub(super) fn take(&mut self, client: ClientId, class: StorageClass, tree: Option<TreeId>) -> Answer {
-        let is_encoding = |encoding: Encoding| encoding.to_string().parse::<Encoding>().is_ok();
+        let may_compress = self.tx.level() >= since::COMPRESSION;
+        let is_encoding =
+            |encoding: Encoding| encoding.is_of_layers() && (may_compress || !encoding.compression.is_on());
         if Redundancy::new(class.replicas, class.minimum).is_err() || !class.encoding.is_none_or(is_encoding) {
             return Err(MdsError::Invalid(format!("there is no such class: {class:?}")));
         }

@@ -322,11 +322,11 @@ fn of_service(request: &ServiceRequest) -> Need<'_> {
 fn of_stripe(request: &StripeRequest) -> Need<'_> {
     use StripeRequest::*;
     match request {
-        Counts | Group { .. } => Need::Host,
-        Plan { volume } => Need::Owner(*volume, Read),
+        Counts | Group { .. } | Compressed { volume: None } => Need::Host,
+        Plan { volume } | Compressed { volume: Some(volume) } => Need::Owner(*volume, Read),
         Seal { volume, .. } => Need::Owner(*volume, Use),
         Volumes { .. } | DraftBegin { .. } | DraftGroup { .. } | DraftCommit { .. } => Need::Admin,
-        RepairBegin { .. } | RepairCommit { .. } | Pruned { .. } => Need::Admin,
+        RepairBegin { .. } | RepairCommit { .. } | Pruned { .. } | DraftCommitCompressed { .. } => Need::Admin,
     }
 }
 

@@ -6,9 +6,9 @@ use crate::layers;
 use crate::placement::TIER_MAX;
 use crate::storage::keys;
 use crate::storage::versioned::{DataRole, Sealed, StripeGroup, decode_row};
-use crate::stripes::{GroupId, group_id};
+use crate::stripes::{GroupId, compression, group_id};
 use crate::volume::chunks;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
 use cairn_wire::layer_header::StripeHeader;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX};
 use cairn_wire::mds::stripes::SealedInfo;
@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Stripes {
     /// The sealed layers, by their data volumes.
     sealed: BTreeMap<VolumeId, SealedInfo>,
+    /// The blocks that the compressed ones expand to.
+    plain_blocks: BTreeMap<VolumeId, u64>,
     /// The sealed layers that the old state has too.
     known: BTreeSet<VolumeId>,
     /// The group and position of each shard.
@@ -33,7 +35,7 @@ pub(super) struct Stripes {
 
 fn is_plausible(info: &SealedInfo) -> bool {
     let has_size = info.data_size() <= LAYERED_SIZE_MAX && info.groups <= info.blocks.min(1 << 24);
-    has_size && info.form.encoding.check().is_ok() && info.form.tier <= crate::placement::TIER_MAX
+    has_size && info.form.encoding.is_of_layers() && info.form.tier <= crate::placement::TIER_MAX
 }
 
 impl Stripes {
@@ -71,6 +73,9 @@ impl Recovery<'_> {
         for (key, value) in self.scan(keys::SEALED) {
             self.stripes.sealed.insert(VolumeId(keys::number(&key, 1)), decode_row::<Sealed>(&value).info);
         }
+        for (key, value) in self.scan(keys::COMPRESSED).into_iter().filter(|(key, _)| keys::number(key, 1) != 0) {
+            self.stripes.plain_blocks.insert(VolumeId(keys::number(&key, 1)), decode_row(&value));
+        }
         self.stripes.known = self.stripes.sealed.keys().copied().collect();
         for (key, value) in self.scan(keys::GROUP) {
             // A shard of a draft, or a replacement, is complete only if it has its header.
@@ -80,27 +85,32 @@ impl Recovery<'_> {
                 .shards
                 .extend(shards.filter_map(|(position, shard)| Some((shard?, (group_id(&key), position)))));
         }
-        use keys::{DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR};
-        for table in [DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR] {
+        use keys::{COMPRESSED, DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR};
+        for table in [COMPRESSED, DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR] {
             self.clear(table);
         }
         for found in headers {
-            match found.stripe {
+            let (chunks, sealed) = match found.stripe {
+                None => continue,
                 Some(StripeHeader::Shard { data, group, position }) => {
                     self.stripes.shards.insert(found.data, ((data, group), position));
+                    continue;
                 }
+                Some(StripeHeader::Layer { chunks, sealed }) => (chunks, sealed),
+                Some(StripeHeader::Compressed { chunks, sealed, plain_blocks }) => {
+                    self.stripes.plain_blocks.insert(found.data, plain_blocks.min(LAYERED_SIZE_MAX / BLOCK_SIZE_U64));
+                    (chunks, Some(sealed))
+                }
+            };
+            if sealed.is_some_and(|info| !is_plausible(&info)) {
                 // Its index must not be taken for data.
-                Some(StripeHeader::Layer { sealed: Some(info), .. }) if !is_plausible(&info) => {
-                    self.headers.remove(&found.data);
-                }
-                Some(StripeHeader::Layer { chunks, sealed }) => {
-                    self.stripes.sealed.extend(sealed.map(|info| (found.data, info)));
-                    // A merge into this volume has replaced the header since, on the replicas that are current.
-                    if self.headers.get(&found.data) == found.header.as_ref() {
-                        self.stripes.rewritten.insert(found.data, chunks);
-                    }
-                }
-                None => {}
+                self.headers.remove(&found.data);
+                continue;
+            }
+            self.stripes.sealed.extend(sealed.map(|info| (found.data, info)));
+            // A merge into this volume has replaced the header since, on the replicas that are current.
+            if self.headers.get(&found.data) == found.header.as_ref() {
+                self.stripes.rewritten.insert(found.data, chunks);
             }
         }
     }
@@ -132,6 +142,9 @@ impl Recovery<'_> {
             let layer = layers::layer(&self.meta.tx, id).expect("a role names a layer that exists");
             let chunk_shift = self.inodes[&InodeId(data.0)].policy.chunk_shift;
             let sealed = Sealed { info, chunk_shift, repair: None };
+            if let Some(plain_blocks) = self.stripes.plain_blocks.get(&data) {
+                compression::note_plain_blocks(&mut self.meta.tx, data, *plain_blocks);
+            }
             self.meta.stripes().set_sealed(data, Some(&sealed));
             for group in 0..info.groups {
                 let found = self.stripes.groups.get(&(data, group)).cloned();
@@ -151,7 +164,11 @@ impl Recovery<'_> {
             let inode =
                 self.inodes.get_mut(&InodeId(layer.volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
             if let Some(inode) = inode.filter(|_| !self.stripes.known.contains(&data)) {
-                inode.policy.set_redundancy(info.form.encoding.redundancy());
+                let redundancy = info.form.encoding.redundancy();
+                // Replicas have a minimum of their own, which the layer does not tell.
+                if !info.form.encoding.stands_for_replicas || inode.policy.replicas != redundancy.replicas() {
+                    inode.policy.set_redundancy(redundancy);
+                }
                 inode.policy.domain = info.form.domain;
                 inode.policy.tiers.set_base(info.form.tier.min(TIER_MAX));
                 if inode.policy.check_fast_replicas().is_err() {

@@ -125,6 +125,8 @@ pub const UNHEALTHY_CURSOR: u8 = b'3';
 pub const STRIPE_COUNTS: u8 = b'4';
 /// Blocks that a sealed layer still stores after it was pruned: data volume.
 pub const PRUNED: u8 = b'5';
+/// Blocks that a compressed layer expands to: data volume; volume 0: sums over all such layers.
+pub const COMPRESSED: u8 = b'\\';
 /// Size of a file when a cut that has not ended froze this layer: layer.
 pub const PIN: u8 = b'8';
 /// Whether the content of a block volume has changed: volume.

@@ -104,6 +104,7 @@ records! {
     Qos,
     StripeCounts,
     StripeGroup,
+    cairn_wire::mds::compression::CompressedBytes,
     VolumeExtras,
     // The cursor of a relocation.
     (VolumeId, u64, bool),

@@ -60,7 +60,7 @@ pub struct VolumeExtras {
     pub limits: Limits,
     /// The template that was last applied to it.
     pub template: Option<String>,
-    /// Its erasure coding scheme.
+    /// How its frozen layers are sealed: see [`Encoding::of_layers`].
     pub encoding: Option<Encoding>,
 }
 

@@ -53,6 +53,9 @@ pub(crate) fn check_stripes(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) {
             "I9: groups of {data}"
         );
     }
+    let compressed = table(keys::SEALED).into_iter().map(|(key, _)| VolumeId(keys::number(&key, 1)));
+    let compressed = super::compression::sum(compressed.map(|data| super::compression::of_layer(tx, data)));
+    assert_eq!(super::compression::of_cluster(tx), compressed, "I8: sums of compressed layers");
     for (key, _) in table(keys::PRUNED) {
         assert!(stripes::sealed(tx, VolumeId(keys::number(&key, 1))).is_some(), "a pruned layer is not sealed");
     }

@@ -15,11 +15,11 @@ use crate::redundancy::{probation, reserve};
 use crate::storage::keys;
 use crate::storage::tiers::Tiers;
 use crate::storage::versioned::{DataRole, Draft, Layer, Sealed, StripeGroup, decode_row};
-use crate::stripes::{self, sealing};
+use crate::stripes::{self, compression, sealing};
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_types::{BLOCK_SIZE_U64, ChunkId, ClientId, CsId, Epoch, InodeId, LayerId, VolumeId};
-use cairn_wire::mds::layers::LayerState;
+use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerState};
 use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply};
 use cairn_wire::mds::{MdsError, MdsReply};
 
@@ -84,7 +84,13 @@ impl StripeHandler<'_> {
         reply(StripeReply::Shards { group, shards, sealed: sealed.info, chunk_size })
     }
 
-    pub(super) fn draft_commit(&mut self, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
+    pub(super) fn draft_commit(
+        &mut self,
+        client: ClientId,
+        data: VolumeId,
+        blocks: u64,
+        plain_blocks: Option<u64>,
+    ) -> Answer {
         let draft = wanted_draft(self.tx, &self.sessions, client, data)?;
         let layers = unchanged(self.tx, &self.sessions, &draft.sources)?;
         let id = draft.sources[0].0;
@@ -99,6 +105,12 @@ impl StripeHandler<'_> {
             let capacity = sealed.info.groups * u64::from(sealed.info.form.encoding.data) * policy.chunk_size();
             if blocks > capacity / BLOCK_SIZE_U64 {
                 return Err(MdsError::Invalid(format!("{blocks} blocks do not fit into the groups of the draft")));
+            }
+            if let Some(plain_blocks) = plain_blocks {
+                if !(blocks..=LAYERED_SIZE_MAX / BLOCK_SIZE_U64).contains(&plain_blocks) {
+                    return Err(MdsError::Invalid(format!("{blocks} blocks cannot expand to {plain_blocks}")));
+                }
+                compression::note_plain_blocks(self.tx, data, plain_blocks);
             }
             self.note_written(&sealed, &written);
             sealed.info.blocks = blocks;
@@ -170,8 +182,8 @@ pub(super) fn place_group(tx: &Tx, fleet: &Fleet, form: SealedForm) -> Result<Ve
     }
     if chosen.len() < count {
         return Err(format!(
-            "encoding={} needs {count} {}s with an active chunk server and free space, but the cluster has {}",
-            form.encoding,
+            "{} needs {count} {}s with an active chunk server and free space, but the cluster has {}",
+            form.encoding.describe(),
             form.domain,
             chosen.len()
         ));

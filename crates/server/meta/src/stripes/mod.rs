@@ -7,6 +7,7 @@
 
 pub(crate) mod census;
 pub(crate) mod check;
+pub(crate) mod compression;
 mod draft;
 pub(crate) mod health;
 pub(crate) mod pruning;
@@ -118,13 +119,16 @@ impl StripeHandler<'_> {
             Seal { volume, effort } => self.request_seal(volume, effort),
             DraftBegin { job, sources } => self.draft_begin(client, job, sources),
             DraftGroup { data } => self.draft_group(client, data),
-            DraftCommit { data, blocks } => self.draft_commit(client, data, blocks),
+            DraftCommit { data, blocks } => self.draft_commit(client, data, blocks, None),
+            DraftCommitCompressed { data, blocks, plain_blocks } => {
+                self.draft_commit(client, data, blocks, Some(plain_blocks))
+            }
             RepairBegin { job, group } => self.repair_begin(client, job, group),
             RepairCommit { job, group, shards } => self.repair_commit(client, job, group, &shards),
             Pruned { data, blocks } => pruning::note(self.tx, &self.sessions, client, data, blocks),
             // The answer to a logged call is the same on all servers, so it does not come from the census.
             Counts => reply(StripeReply::Counts(stripe_counts(self.tx))),
-            Group { .. } | Volumes { .. } | Plan { .. } => {
+            Group { .. } | Volumes { .. } | Plan { .. } | Compressed { .. } => {
                 stripe_query(self.tx, &self.sessions, &self.fleet, &self.upkeep, &request)
             }
         }
@@ -138,6 +142,7 @@ impl StripeHandler<'_> {
         };
         let before = sizes(self::sealed(self.tx, data).as_ref());
         let after = sizes(new);
+        let compressed = compression::of_layer(self.tx, data);
         change_stripe_counts(self.tx, |counts| {
             counts.data_size = counts.data_size - before.0 + after.0;
             counts.raw_size = counts.raw_size - before.1 + after.1;
@@ -147,8 +152,10 @@ impl StripeHandler<'_> {
             None => {
                 self.tx.delete(&keys::one(keys::SEALED, data.0));
                 pruning::forget(self.tx, data);
+                compression::forget(self.tx, data);
             }
         }
+        compression::recount(self.tx, data, compressed);
     }
 
     /// Stores a group with new members, and evaluates it.
@@ -298,6 +305,10 @@ pub(crate) fn stripe_query(
         }
         StripeRequest::Volumes { after } => reply(sealing::encoded_volumes(tx, after)),
         StripeRequest::Plan { volume } => reply(StripeReply::Plan(sealing::seal_plan(tx, fleet, volume)?)),
+        StripeRequest::Compressed { volume: None } => reply(StripeReply::Compressed(compression::of_cluster(tx))),
+        StripeRequest::Compressed { volume: Some(volume) } => {
+            reply(StripeReply::Compressed(compression::of_volume(tx, volume)))
+        }
         _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
     }
 }

@@ -9,7 +9,7 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::reserve;
 use crate::storage::keys;
 use crate::storage::versioned::{DataRole, Layer, Sealed};
-use crate::stripes::{self, sealing};
+use crate::stripes::{self, compression, sealing};
 use crate::tx::Tx;
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::MdsReply;
@@ -48,7 +48,9 @@ pub(super) fn note(tx: &mut Tx, sessions: &Sessions, client: ClientId, data: Vol
     let sealed = stripes::sealed(tx, data).filter(|_| may_prune(tx, sessions, client, data)).ok_or_else(changed)?;
     let before = counted(tx, data, &sealed);
     if blocks < before.blocks {
+        let compressed = compression::of_layer(tx, data);
         tx.put_row(&keys::one(keys::PRUNED, data.0), &blocks);
+        compression::recount(tx, data, compressed);
         let after = counted(tx, data, &sealed);
         stripes::change_stripe_counts(tx, |counts| {
             counts.data_size -= before.data_size() - after.data_size();

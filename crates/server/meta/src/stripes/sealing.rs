@@ -67,7 +67,8 @@ impl StripeHandler<'_> {
         let name = files::owner_name(self.tx, volume);
         if !needs_sealing_job(self.tx, volume) {
             return Err(MdsError::Refused(format!(
-                "volume `{name}` has no encoding; give it one with `cairn volume set`, such as encoding=3+2"
+                "volume `{name}` has no encoding and no compression; set encoding=M+N or compression=zstd with \
+                 `cairn volume set`"
             )));
         }
         reply(StripeReply::Job(self.queue_seal(volume, effort, effort == SealEffort::Full)))
@@ -137,7 +138,7 @@ fn is_in_form(tx: &Tx, layer: &Layer, form: Option<SealedForm>) -> bool {
 pub(crate) fn check_form(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>, size: u64) -> Result<(), MdsError> {
     let Some(SealedForm { encoding, domain, tier }) = form else { return Ok(()) };
     if size > LAYERED_SIZE_MAX {
-        return Err(MdsError::Refused("a volume with an encoding has at most 1 PiB".into()));
+        return Err(MdsError::Refused("a volume with an encoding or compression has at most 1 PiB".into()));
     }
     let is_strict = tx.config("mds.alloc.strict_tier") != 0;
     let servers = servers::slots(tx, fleet).iter().zip(fleet.servers.values());
@@ -146,9 +147,11 @@ pub(crate) fn check_form(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>, size:
     let found = usable.map(|(slot, _)| slot.domains[domain as usize]).collect::<BTreeSet<u32>>().len();
     if found < encoding.shards() {
         let in_tier = if is_strict { format!(" in tier {tier}") } else { String::new() };
+        let parts = if encoding.stands_for_replicas { "replicas" } else { "shards" };
         return Err(MdsError::Refused(format!(
-            "encoding={encoding} needs {} failure domains ({domain}s){in_tier}, but the cluster has {found}; add \
-             chunk servers, or choose fewer shards or a narrower failure-domain",
+            "{} needs {} failure domains ({domain}s){in_tier}, but the cluster has {found}; add chunk servers, or \
+             choose fewer {parts} or a narrower failure-domain",
+            encoding.describe(),
             encoding.shards()
         )));
     }

@@ -21,6 +21,7 @@ use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, Timestamp, VolumeId, parse_size};
 use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
+use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
 
 pub const CHUNK_SIZE_MIN: u64 = 1 << 20;
@@ -72,7 +73,8 @@ impl Policy {
             }
             _ => {
                 return Err(MdsError::Invalid(format!(
-                    "there is no attribute `{}`; choose one of replicas, failure-domain, tier, chunk-size",
+                    "there is no attribute `{}`; choose one of replicas, encoding, compression, failure-domain, \
+                     tier, chunk-size",
                     truncated(key)
                 )));
             }
@@ -121,7 +123,9 @@ impl VolumeHandler<'_> {
         let mut extras = layers::extras(self.tx, volume);
         match extras.encoding {
             Some(_) => {
-                extras.encoding.take_if(|_| sets("replicas"));
+                let (scheme, compression) = Encoding::attributes(extras.encoding);
+                extras.encoding =
+                    Encoding::of_layers(scheme.filter(|_| !sets("replicas")), policy.replicas, compression);
                 self.stripes().change_volume(volume, record, policy, extras, now)?;
             }
             None => self.set_policy(inode, record, policy, now)?,

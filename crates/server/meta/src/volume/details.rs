@@ -11,7 +11,7 @@ use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::Policy;
 use crate::storage::versioned::{VolumeExtras, decode_row};
-use crate::stripes::{self, sealing};
+use crate::stripes::{self, compression, sealing};
 use crate::tx::Tx;
 use crate::volume::catalog;
 use cairn_types::{GlobalId, InodeId, Redundancy, Timestamp, VolumeId};
@@ -23,6 +23,7 @@ use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::qos::Qos;
+use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
 
 /// A page of details ends when it has about this many bytes; the caller asks for the rest.
@@ -74,7 +75,9 @@ impl VolumeHandler<'_> {
             CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now),
             CatalogRequest::Change { volume, change } => {
                 let inode = catalog::block_volume(self.tx, volume)?;
-                let (policy, extras) = changed_by(self.tx, &change, inode.policy, layers::extras(self.tx, volume))?;
+                let is_encrypted = encryption_of(self.tx, volume).is_some();
+                let extras = layers::extras(self.tx, volume);
+                let (policy, extras) = changed_by(self.tx, &change, inode.policy, extras, is_encrypted)?;
                 self.stripes().change_volume(volume, inode, policy, extras, now)?;
                 hybrid::note_policy(self.tx, &policy);
                 self.layers().notify_holders(volume);
@@ -111,6 +114,9 @@ impl VolumeHandler<'_> {
             (old, false) => settings.or(old?),
         };
         qos.check()?;
+        if qos.compression().is_some() {
+            compression::check_level(self.tx)?;
+        }
         let qos = qos.or(qos::of_template(self.tx, name));
         // A template without replicas may be applied to a volume with any number of them.
         Policy { replicas: u8::MAX, ..Policy::default() }.with(&settings)?.with_qos(&qos)?;
@@ -143,7 +149,13 @@ impl VolumeHandler<'_> {
             }
         };
         check_size(size)?;
-        let (policy, extras) = changed_by(self.tx, change, base, VolumeExtras { encoding, ..Default::default() })?;
+        let is_encrypted = match source {
+            VolumeSource::Empty(_) => false,
+            VolumeSource::Encrypted(..) => true,
+            VolumeSource::Clone(id) => Encryption::of_marker(&layers::layer(self.tx, id)?.marker).is_some(),
+        };
+        let extras = VolumeExtras { encoding, ..Default::default() };
+        let (policy, extras) = changed_by(self.tx, change, base, extras, is_encrypted)?;
         if policy.form(extras.encoding) != base.form(encoding) {
             sealing::check_form(self.tx, &self.fleet, policy.form(extras.encoding), size)?;
         }
@@ -184,9 +196,15 @@ pub(crate) fn catalog_query(tx: &Tx, sessions: &Sessions, request: &CatalogReque
     Ok(MdsReply::Catalog(reply))
 }
 
+fn encryption_of(tx: &Tx, volume: VolumeId) -> Option<Encryption> {
+    Encryption::of_marker(&layers::head(tx, volume)?.1.marker)
+}
+
 fn details(tx: &Tx, volume: VolumeId) -> VolumeDetails {
     let VolumeExtras { head, mut tags, limits, template, encoding, .. } = layers::extras(tx, volume);
-    let encryption = head.and_then(|head| Encryption::of_marker(&layers::layer(tx, head).ok()?.marker));
+    let (encoding, compression) = Encoding::attributes(encoding);
+    qos::write_tags(&Qos::default().with_compression(compression.is_on().then_some(compression)), &mut tags);
+    let encryption = head.and_then(|_| encryption_of(tx, volume));
     tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
     if let Ok(inode) = tx.inode(InodeId(volume.0)) {
         qos::write_tags(&inode.policy.qos(), &mut tags);
@@ -216,11 +234,11 @@ fn changed_by(
     change: &VolumeChange,
     policy: Policy,
     mut extras: VolumeExtras,
+    is_encrypted: bool,
 ) -> Result<(Policy, VolumeExtras), MdsError> {
     let template = change.template.as_ref().map(|name| self::template(tx, name)).transpose()?;
     let settings = change.settings.or(template.unwrap_or_default());
     extras.template = change.template.clone().or(extras.template);
-    extras.encoding = settings.encoding.or(extras.encoding.filter(|_| settings.redundancy.is_none()));
     extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
     extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
     let qos = qos::of_change(tx, change)?;
@@ -243,5 +261,13 @@ fn changed_by(
     if extras.tags.keys().filter(|key| !qos::is_setting(tx, key)).count() > TAGS_MAX {
         return Err(MdsError::Invalid(format!("a volume has at most {TAGS_MAX} tags")));
     }
-    Ok((policy.with(&settings)?.with_qos(&qos)?, extras))
+    let policy = policy.with(&settings)?.with_qos(&qos)?;
+    let (scheme, mut compressed) = Encoding::attributes(extras.encoding);
+    if let Some(wanted) = qos.compression() {
+        compression::check_level(tx)?;
+        compressed = compression::choose(Qos::of_change(&change.tags)?.compression(), wanted, is_encrypted)?;
+    }
+    let scheme = settings.encoding.or(scheme.filter(|_| settings.redundancy.is_none()));
+    extras.encoding = Encoding::of_layers(scheme, policy.replicas, compressed);
+    Ok((policy, extras))
 }

@@ -155,7 +155,7 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     found.extend(findings(alerts, |alert| match alert.rule.as_str() {
         "allocation-failing" | "io-latency" => true,
         "repair-suspended" | "repair-stuck" => lacks_replicas,
-        "fast-replicas-missing" => !qos.placement().is_empty(),
+        "fast-replicas-missing" => qos.get(qos::FAST_TIER).is_some(),
         "agent-missing" => jobs.iter().any(|job| !job.state.is_final()),
         "job-failed" => jobs.iter().any(|job| alert.subject == crate::Subject::Job(job.id).to_string()),
         _ => false,

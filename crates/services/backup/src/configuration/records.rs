@@ -71,6 +71,7 @@ pub(crate) const BEFORE_DATA: &[Kind] = &[
     kind(cairn_objects::catalog::SETTINGS, "parameters", "settings of the S3 gateways", Action::S3Settings),
     kind(cairn_records::hardening::KEY, "parameters", "hardening", Action::Copy),
     kind("s3/scheme", "redundancy", "redundancy of the S3 store", Action::StoreScheme),
+    kind("s3/compression", "redundancy", "compression of the S3 store", Action::Copy),
     kind(cairn_admin::access::users::PREFIX, "users", "user", Action::Copy),
     kind(cairn_admin::access::tokens::PREFIX, "users", "token", Action::Copy),
     kind("sso/provider", "users", "single sign-on", Action::Copy),

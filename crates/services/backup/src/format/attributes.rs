@@ -2,7 +2,11 @@
 
 use cairn_types::{FailureDomain, Redundancy, parse_size};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::stripes::Encoding;
+
+/// In the byte of the parity.
+const COMPRESSED_BIT: u8 = 0x80;
 
 /// The attributes that `cairn file show` shows, apart from the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,6 +14,7 @@ pub struct StorageAttributes {
     /// With an encoding, the replicas of data that is not sealed yet.
     pub(crate) redundancy: Redundancy,
     pub(crate) encoding: Option<Encoding>,
+    pub(crate) compression: Compression,
     pub(crate) domain: FailureDomain,
     pub(crate) tier: u8,
     /// Binary logarithm of the chunk size.
@@ -18,16 +23,26 @@ pub struct StorageAttributes {
 
 impl StorageAttributes {
     pub(crate) fn encode(self) -> [u8; 7] {
-        let Self { redundancy, encoding, domain, tier, chunk_shift } = self;
+        let Self { redundancy, encoding, compression, domain, tier, chunk_shift } = self;
         let (data, parity) = encoding.map_or((0, 0), |it| (it.data, it.parity));
+        let parity = if compression.is_on() { parity | COMPRESSED_BIT } else { parity };
         [redundancy.replicas(), redundancy.minimum(), data, parity, domain as u8, tier, chunk_shift]
     }
 
     pub(crate) fn decode([replicas, minimum, data, parity, domain, tier, chunk_shift]: [u8; 7]) -> Option<Self> {
         let redundancy = Redundancy::new(replicas, minimum).ok()?;
-        let encoding = if (data, parity) == (0, 0) { None } else { Some(Encoding { data, parity }.check().ok()?) };
+        let compression = Compression::when(parity & COMPRESSED_BIT != 0);
+        let parity = parity & !COMPRESSED_BIT;
+        let encoding = if (data, parity) == (0, 0) { None } else { Some(Encoding::new(data, parity).check().ok()?) };
         let domain = *FailureDomain::ALL.get(usize::from(domain))?;
-        (u32::from(chunk_shift) < u64::BITS).then_some(Self { redundancy, encoding, domain, tier, chunk_shift })
+        (u32::from(chunk_shift) < u64::BITS).then_some(Self {
+            redundancy,
+            encoding,
+            compression,
+            domain,
+            tier,
+            chunk_shift,
+        })
     }
 
     /// Reads the attributes as the metadata servers send them.
@@ -36,6 +51,7 @@ impl StorageAttributes {
         Some(Self {
             redundancy: value("replicas")?.parse().ok()?,
             encoding: value("encoding").map(str::parse::<Encoding>).transpose().ok()?,
+            compression: value(COMPRESSION).map_or(Ok(Compression::None), str::parse).ok()?,
             domain: value("failure-domain")?.parse().ok()?,
             tier: value("tier")?.parse().ok()?,
             chunk_shift: parse_size(value("chunk-size")?).ok()?.checked_ilog2()? as u8,
@@ -52,7 +68,8 @@ impl StorageAttributes {
         let domain = ("failure-domain", self.domain.to_string());
         let tier = ("tier", self.tier.to_string());
         let all = [self.scheme(), domain, tier, ("chunk-size", (1_u64 << self.chunk_shift).to_string())];
-        Vec::from(all.map(|(name, value)| (name.to_owned(), value)))
+        let compression = self.compression.is_on().then(|| (COMPRESSION, self.compression.to_string()));
+        all.into_iter().chain(compression).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     /// The same with the replicas, the failure domain and the tier of `settings`, where it has them.
@@ -84,6 +101,15 @@ pub(crate) mod tests {
             let mut bytes = encoded().encode();
             bytes[index] = byte;
             assert_eq!(StorageAttributes::decode(bytes), None, "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn compression_is_kept_with_replicas_and_with_an_encoding() {
+        for bytes in [[3, 2, 0, 0x80, 1, 0, 26], [3, 2, 4, 0x82, 1, 0, 26]] {
+            let decoded = StorageAttributes::decode(bytes).unwrap();
+            assert_eq!(decoded.compression, Compression::Zstd);
+            assert_eq!(StorageAttributes::from_pairs(&decoded.pairs()).unwrap().encode(), bytes);
         }
     }
 

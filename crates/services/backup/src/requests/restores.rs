@@ -165,7 +165,7 @@ impl NewRestore {
         settings.failure_domain = self.failure_domain.clone().or(settings.failure_domain);
         if self.replicas.is_some() || self.tier.is_some() {
             // The fast replicas were chosen for the former placement.
-            settings.qos = settings.qos.limits();
+            settings.qos = settings.qos.limits().with_compression(settings.qos.compression());
         }
         settings.tier = self.tier.or(settings.tier);
         settings

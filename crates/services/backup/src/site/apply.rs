@@ -170,6 +170,7 @@ impl Applier<'_> {
         let pairs = [
             ("replicas", wanted.replicas),
             ("encoding", wanted.encoding),
+            ("compression", former("compression")),
             ("failure-domain", wanted.failure_domain),
             ("tier", wanted.tier.map(|tier| tier.to_string())),
             ("chunk-size", former("chunk-size")),

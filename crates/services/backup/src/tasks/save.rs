@@ -241,7 +241,7 @@ impl Saving<'_> {
                 chunk_size: Some(volume.chunk_size),
                 iops_limit: volume.iops_limit,
                 bandwidth_limit: volume.bandwidth_limit,
-                qos: volume.qos,
+                qos: volume.qos.with_compression(volume.compression.and_then(|name| name.parse().ok())),
                 template: volume.template,
                 encryption_key: volume.encryption_key,
                 tags: volume.tags,

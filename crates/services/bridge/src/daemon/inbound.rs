@@ -239,8 +239,13 @@ impl Bridge {
         let present = Qos::take(&mut old);
         // Limits would slow the transfers. Each side of a mirror keeps its own.
         let mut resets = if tracked.role == Role::Mirrored { Qos::default() } else { present.lifted() };
-        if place && source.template.is_none() && source.qos.placement().is_empty() && !present.placement().is_empty() {
-            resets.set(FAST_TIER, 0);
+        if place && source.template.is_none() {
+            if source.qos.get(FAST_TIER).is_none() && present.get(FAST_TIER).is_some() {
+                resets.set(FAST_TIER, 0);
+            }
+            if !source.is_compressed && present.compression().is_some() {
+                resets = resets.with_compression(Some(qos::Compression::None));
+            }
         }
         if tags == old && !place && resets.is_empty() {
             return Ok(());
@@ -484,7 +489,8 @@ fn role_for(peer: &Peer, purpose: Purpose) -> Role {
 fn placement(source: &Description, purpose: Purpose) -> VolumeChange {
     let is_kept = source.template.is_none() && purpose == Purpose::Move;
     let kept = if is_kept { source.settings } else { Settings::default() };
-    let tags = if is_kept { source.qos.placement().to_tags() } else { Vec::new() };
+    let qos = source.qos.placement().with_compression(source.is_compressed.then_some(qos::Compression::Zstd));
+    let tags = if is_kept { qos.to_tags() } else { Vec::new() };
     let chunk_size = source.settings.chunk_size;
     let none = Some(0);
     let settings = Settings { chunk_size, iops_limit: none, bandwidth_limit: none, ..kept };

@@ -20,6 +20,7 @@ use cairn_records::csi::directories::{Owned, key};
 use cairn_service::Batch;
 use cairn_types::InodeId;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::{MdsRequest, ask};
 
 use tonic::Code;
@@ -34,6 +35,7 @@ fn size_of(directory: &Directory) -> Option<u64> {
 /// What the parameters of a class mean for a directory.
 struct Wanted {
     change: VolumeChange,
+    compression: Option<Compression>,
     quota_files: Option<u64>,
 }
 
@@ -46,6 +48,7 @@ impl Wanted {
             ("chunk-size", chunk_size.map(|it| it.to_string())),
             ("replicas", redundancy.map(|it| it.to_string())),
             ("encoding", encoding.map(|it| it.to_string())),
+            (COMPRESSION, self.compression.map(|it| it.to_string())),
         ];
         all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
     }
@@ -68,6 +71,7 @@ impl Controller {
     async fn wanted(&self, mut words: Vec<String>) -> Result<Wanted> {
         let not_a_number = |_| Error::invalid(format!("{QUOTA_FILES} is a number of files, or 0 for no limit"));
         let quota_files = parameters::take(&mut words, QUOTA_FILES).map(|it| it.parse().map_err(not_a_number));
+        let compression = parameters::take(&mut words, COMPRESSION).map(|it| it.parse().map_err(Error::invalid));
         let change = self.change(&words).await?;
         let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
         if iops_limit.max(bandwidth_limit) > Some(0) || change.template.is_some() || !change.tags.is_empty() {
@@ -75,7 +79,7 @@ impl Controller {
                         or tags, and no other limits or fast replicas; use a class without them";
             return Err(Error::invalid(text));
         }
-        Ok(Wanted { change, quota_files: quota_files.transpose()? })
+        Ok(Wanted { change, compression: compression.transpose()?, quota_files: quota_files.transpose()? })
     }
 
     async fn set_attributes(&self, directory: &Directory, pairs: Vec<(String, String)>) -> Result<()> {

@@ -31,6 +31,8 @@ struct AttributeUpdate {
     replicas: Option<String>,
     /// An erasure coding scheme `M+N`, in place of `replicas`.
     encoding: Option<String>,
+    /// `zstd` compresses data once it rests, and `none` does not.
+    compression: Option<String>,
     /// `disk`, `host`, `rack`, `row`, `room` or `site`.
     failure_domain: Option<String>,
     /// Tier, 0 to 3.
@@ -90,7 +92,7 @@ async fn get_file_attributes(
 #[utoipa::path(patch, path = "/files/attributes", tag = "directories", params(PathQuery), request_body = AttributeUpdate,
     responses((status = 200, body = AttributeChange)),
     extensions(("x-cairn" = json!(Rules::NONE
-        .records("chunk_size encoding encryption_key failure_domain recursive replicas tier")))))]
+        .records("chunk_size compression encoding encryption_key failure_domain recursive replicas tier")))))]
 async fn set_file_attributes(
     Operator(caller): Operator,
     app: App,
@@ -100,6 +102,7 @@ async fn set_file_attributes(
     let given = [
         ("replicas", update.replicas),
         ("encoding", update.encoding),
+        ("compression", update.compression),
         ("failure-domain", update.failure_domain),
         ("tier", update.tier.map(|tier| tier.to_string())),
         ("chunk-size", update.chunk_size.map(|size| size.to_string())),

@@ -80,6 +80,8 @@ struct ImportQuery {
     replicas: Option<String>,
     /// An erasure coding scheme `M+N`, in place of `replicas`. Write the plus sign as `%2B`.
     encoding: Option<String>,
+    /// `zstd` compresses data once it rests, and `none` does not.
+    compression: Option<String>,
     /// `disk`, `host`, `rack`, `row`, `room` or `site`.
     failure_domain: Option<String>,
     /// Tier, 0 to 3.
@@ -130,7 +132,6 @@ impl ImportQuery {
         let tags = pairs.iter().filter(|(key, _)| key == "tag").map(|(_, tag)| split_tag(tag));
         let qos = serde_json::from_str::<Qos>(self.qos.as_deref().unwrap_or("{}"));
         let qos = qos.map_err(|error| Problem::invalid(format!("qos: {error}")))?;
-        let tags = tags.map(|(key, value)| (key, Some(value.unwrap_or_default()))).chain(qos.to_tags()).collect();
         let new = NewVolume {
             project: None,
             name: self.name,
@@ -141,6 +142,7 @@ impl ImportQuery {
             tags: Default::default(),
             replicas: self.replicas,
             encoding: self.encoding,
+            compression: self.compression,
             failure_domain: self.failure_domain,
             tier: self.tier,
             chunk_size: self.chunk_size,
@@ -148,6 +150,8 @@ impl ImportQuery {
             bandwidth_limit: self.bandwidth_limit,
             qos,
         };
+        let tags =
+            tags.map(|(key, value)| (key, Some(value.unwrap_or_default()))).chain(new.qos()?.to_tags()).collect();
         let change = VolumeChange { settings: new.settings()?, template: new.template, tags };
         let format = self.format.map(Format::from);
         Ok(Import {

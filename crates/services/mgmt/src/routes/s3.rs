@@ -32,6 +32,9 @@ struct S3StoreUpdate {
     /// Number of replicas, optionally with the minimum needed for writes: `3` or `3:2`.
     #[schema(example = "3:2")]
     replicas: Option<String>,
+    /// `zstd` compresses objects once they rest, and `none` does not.
+    #[schema(example = json!(null))]
+    compression: Option<String>,
     /// Splits shards until there are so many, at most 128.
     #[schema(example = json!(null))]
     shards: Option<u16>,
@@ -140,18 +143,18 @@ async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
     Ok(Json(catalog(&app).status().await?))
 }
 
-/// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
+/// Sets how objects are protected or compressed. The gateways convert existing ones; `shards_converting` falls to zero.
 ///
 /// Or has the gateways split shards; `shards` rises to `shards_wanted`. Or switches the access log, or changes the
 /// hosts of websites.
 #[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)),
     extensions(("x-cairn" = json!(Rules::NONE
-        .records("access_log add_website_host encoding remove_website_host replicas")
+        .records("access_log add_website_host compression encoding remove_website_host replicas")
         .deed("change", "the S3 store")))))]
 async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
     let catalog = catalog(&app);
-    let texts = [&new.encoding, &new.replicas, &new.add_website_host, &new.remove_website_host].map(Option::is_some);
-    let fields = texts.into_iter().chain([new.shards.is_some(), new.access_log.is_some()]);
+    let texts = [&new.encoding, &new.replicas, &new.compression, &new.add_website_host, &new.remove_website_host];
+    let fields = texts.into_iter().map(Option::is_some).chain([new.shards.is_some(), new.access_log.is_some()]);
     if fields.filter(|is_given| *is_given).count() != 1 {
         return Err(Problem::invalid("give either `encoding` or `replicas`, or one of the other fields alone"));
     }
@@ -161,6 +164,10 @@ async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> 
     } else if let Some(text) = new.replicas {
         let replicas = text.parse().map_err(|error| Problem::invalid(format!("replicas: {error}")))?;
         catalog.set_scheme(Scheme::Replicas(replicas)).await?;
+    } else if let Some(text) = new.compression {
+        catalog
+            .set_compression(text.parse().map_err(|error| Problem::invalid(format!("compression: {error}")))?)
+            .await?;
     } else if let Some(shards) = new.shards {
         catalog.set_shards(shards).await?;
     } else if let Some(is_on) = new.access_log {

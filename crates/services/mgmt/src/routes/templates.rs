@@ -43,13 +43,13 @@ async fn list_templates(
 #[utoipa::path(post, path = "/templates", tag = "templates", request_body = NewTemplate,
     responses((status = 201, body = Template)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name qos replicas tier")))))]
+        .records("bandwidth_limit chunk_size compression encoding failure_domain iops_limit name qos replicas tier")))))]
 async fn create_template(
     _: Operator,
     app: App,
     Json(new): Json<NewTemplate>,
 ) -> ApiResult<(StatusCode, Json<Template>)> {
-    let new = templates::Definition { settings: new.settings()?, name: new.name, qos: new.qos };
+    let new = templates::Definition { settings: new.settings()?, qos: new.qos()?, name: new.name };
     let created = app.run(async move |local| templates::set(&local.cluster, new, true).await).await?;
     Ok((StatusCode::CREATED, Json(Template::from(&created))))
 }
@@ -74,7 +74,7 @@ struct ApplyQuery {
 #[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path), ApplyQuery),
     request_body = TemplateUpdate, responses((status = 200, body = Template)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit qos replicas tier")))))]
+        .records("bandwidth_limit chunk_size compression encoding failure_domain iops_limit qos replicas tier")))))]
 async fn update_template(
     Operator(caller): Operator,
     app: App,
@@ -83,7 +83,7 @@ async fn update_template(
     Json(update): Json<TemplateUpdate>,
 ) -> ApiResult<Json<Template>> {
     check_not_of_s3(&app, &caller, &name).await?;
-    let change = templates::Definition { name, settings: update.settings()?, qos: update.qos };
+    let change = templates::Definition { name, settings: update.settings()?, qos: update.qos()? };
     let (changed, warnings) =
         app.run(async move |local| templates::update(&local, change, apply == Some(true)).await).await?;
     Ok(Json(Template { warnings, ..Template::from(&changed) }))

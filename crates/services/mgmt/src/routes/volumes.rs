@@ -94,6 +94,10 @@ struct SnapshotSpace {
 struct VolumeSpace {
     space: SpaceUsage,
     snapshots: Vec<SnapshotSpace>,
+    /// What compression has made of the volume and its snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    compressed: Option<cairn_admin::space::Compressed>,
 }
 
 /// Finds a volume within `scope`, and runs `work` with it on the client's thread.
@@ -205,8 +209,8 @@ pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
 #[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume,
     responses((status = 201, body = Volume)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().subject(Subject::InField("snapshot".into()))
-        .records("bandwidth_limit chunk_size encoding encryption_key failure_domain iops_limit name replicas size")
-        .records("project qos snapshot tags template tier")))))]
+        .records("bandwidth_limit chunk_size compression encoding encryption_key failure_domain iops_limit name")
+        .records("project qos replicas size snapshot tags template tier")))))]
 async fn create_volume(
     Operator(caller): Operator,
     app: App,
@@ -214,7 +218,8 @@ async fn create_volume(
 ) -> ApiResult<(StatusCode, Json<Volume>)> {
     let scope = caller.scope.clone();
     let settings = new.settings()?;
-    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).chain(new.qos.to_tags()).collect();
+    let qos = new.qos()?;
+    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).chain(qos.to_tags()).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
     change.tags.extend(new.project.map(|name| (PROJECT_TAG.to_owned(), Some(name))));
     let change = admit_new(&app, &scope, change).await?;
@@ -262,7 +267,7 @@ async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePat
 #[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), request_body = VolumeUpdate,
     responses((status = 200, body = Volume)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name qos replicas tags")
+        .records("bandwidth_limit chunk_size compression encoding failure_domain iops_limit name qos replicas tags")
         .records("template tier")))))]
 async fn update_volume(
     Operator(caller): Operator,
@@ -272,8 +277,9 @@ async fn update_volume(
     Json(update): Json<VolumeUpdate>,
 ) -> ApiResult<Json<Volume>> {
     let settings = update.settings()?;
+    let qos = update.qos()?;
     let name = update.name;
-    let tags = update.tags.into_iter().chain(update.qos.to_tags()).collect();
+    let tags = update.tags.into_iter().chain(qos.to_tags()).collect();
     let mut change = VolumeChange { template: update.template, settings, tags };
     caller.scope.check(&change)?;
     let is_placing = is_placing(&caller.scope, &change);
@@ -399,7 +405,7 @@ async fn flatten_volume(
     Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))
 }
 
-/// Queues the job that erasure-codes what a volume with an encoding holds now, and frees overwritten data.
+/// Queues the job that erasure-codes or compresses what a volume holds now, and frees overwritten data.
 #[utoipa::path(post, path = "/volumes/{volume}/seal", tag = "volumes", params(VolumePath),
     responses((status = 202, body = QueuedJobs)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
@@ -426,9 +432,10 @@ async fn get_volume_space(
 ) -> ApiResult<Json<VolumeSpace>> {
     let counted = with_volume(&app, &caller.scope, path.volume, async |local, info| {
         let space = local.cluster.within(SPACE_TIME_MAX, local.cluster.space(info.volume)).await.transpose()?;
-        Ok((space, local.cluster.snapshots(Some(info.volume)).await?))
+        let compressed = cairn_admin::space::compressed(&local.cluster, Some(info.volume)).await?;
+        Ok((space, local.cluster.snapshots(Some(info.volume)).await?, compressed))
     });
-    let (space, snapshots) = counted.await?;
+    let (space, snapshots, compressed) = counted.await?;
     let late = || Problem::unavailable(format!("the space was not counted within {} s", SPACE_TIME_MAX.as_secs()));
     let space = space.ok_or_else(late)?;
     let snapshots = snapshots.into_iter().map(|snapshot| SnapshotSpace {
@@ -436,5 +443,5 @@ async fn get_volume_space(
         name: snapshot.label.name,
     });
     let own = SpaceUsage { exclusive: space.volume.exclusive, shared: space.volume.shared };
-    Ok(Json(VolumeSpace { space: own, snapshots: snapshots.collect() }))
+    Ok(Json(VolumeSpace { space: own, snapshots: snapshots.collect(), compressed }))
 }

@@ -250,6 +250,9 @@ impl Page<'_> {
         single("unreadable_stripe_groups", stripes.map(|it| it.unreadable), "Groups with too few reachable shards.");
         single("sealed_bytes", stripes.map(|it| it.data_size), "Data in sealed layers.");
         single("sealed_raw_bytes", stripes.map(|it| it.raw_size), "Data and parity in sealed layers.");
+        let compressed = self.allocatable.map(|it| it.compressed);
+        single("compressed_before_bytes", compressed.map(|it| it.before), "Data in compressed layers, as written.");
+        single("compressed_after_bytes", compressed.map(|it| it.after), "Data in compressed layers, as stored.");
     }
 
     fn cluster_and_hosts(&self, out: &mut Families) {

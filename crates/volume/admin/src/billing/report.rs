@@ -116,9 +116,9 @@ pub struct UsageRow {
     pub in_trash: bool,
     /// The sizes of volumes over time.
     pub provisioned_byte_hours: f64,
-    /// The bytes of volumes and their snapshots, or of objects, over time.
+    /// The bytes of volumes and their snapshots, or of objects, over time. They count as written, before compression.
     pub stored_byte_hours: f64,
-    /// The same for volumes with their replicas and parity.
+    /// The same for volumes after compression, with their replicas and parity.
     pub raw_byte_hours: f64,
     /// The stored bytes at the last sample of the month.
     pub stored_bytes: u64,

@@ -11,6 +11,7 @@ use crate::{Cluster, Error};
 use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::compression::CompressedBytes;
 use cairn_wire::mds::layers::{LayerInfo, LayerState};
 use std::collections::BTreeMap;
 use tree::{Tree, is_visible};
@@ -43,7 +44,7 @@ pub struct Held {
     pub current: u64,
     /// It does not: they belong to its snapshots, or wait for a merge.
     pub past: u64,
-    /// Both, without replicas and parity.
+    /// Both, as they were written: without replicas, parity and compression.
     pub data: u64,
 }
 
@@ -82,15 +83,17 @@ impl Cluster {
             let footprints = tree.footprints(&nodes, &window).await?;
             let mut hidden = BlockSet::new();
             for (position, (layer, footprint)) in layers().zip(footprints).enumerate() {
+                let before = blocks::bytes_in(&footprint.data);
+                let compressed = CompressedBytes { before, after: layer.packed_size(&window, &footprint).await? };
                 let raw = |bytes: u64| match layer.info.sealed.map(|sealed| sealed.form.encoding) {
-                    Some(encoding) => bytes * encoding.shards() as u64 / u64::from(encoding.data),
+                    Some(encoding) => compressed.shrink(bytes) * encoding.shards() as u64 / u64::from(encoding.data),
                     None => bytes * u64::from(volume.redundancy.replicas()),
                 };
                 let shown = blocks::bytes_in(&blocks::without(footprint.data.clone(), &hidden));
                 let current = if position < read_count { shown } else { 0 };
-                held.data += blocks::bytes_in(&footprint.data);
+                held.data += before;
                 held.current += raw(current);
-                held.past += raw(blocks::bytes_in(&footprint.data) - current);
+                held.past += raw(before - current);
                 hidden.extend(footprint.touched());
                 yield_now().await;
             }

@@ -3,7 +3,9 @@
 use crate::{Cluster, Error};
 use cairn_macros::boxed;
 use cairn_types::VolumeId;
+use cairn_wire::mds::MdsError;
 use cairn_wire::mds::ask::layers::stripes;
+use cairn_wire::mds::compression::CompressedBytes;
 use cairn_wire::mds::stripes::{SealEffort, SealPlan, ShardEntry, StripeCounts};
 
 /// Every function fails with [`Error::Mds`] when the metadata servers refuse.
@@ -24,6 +26,15 @@ impl Cluster {
     #[boxed]
     pub async fn stripe_counts(&self) -> Result<StripeCounts, Error> {
         self.ask(stripes::Counts).await
+    }
+
+    /// Sums over the compressed layers of a volume, or of the cluster. One that is not finalized has none.
+    #[boxed]
+    pub async fn compressed(&self, volume: Option<VolumeId>) -> Result<CompressedBytes, Error> {
+        match self.ask(stripes::Compressed { volume }).await {
+            Err(Error::Mds(MdsError::Refused(_))) => Ok(CompressedBytes::default()),
+            other => other,
+        }
     }
 
     /// The shards of a group of the sealed layer with this data volume; [`Error::Stale`] if the layer was replaced.

@@ -1,7 +1,10 @@
-//! Packs the blocks of a layer into stripes, and writes them with their parity to new stripe groups.
+//! Packs the blocks of a layer into stripes, compressed if its form says so, and writes them with their parity to
+//! new stripe groups.
 
 use super::output::ShardOutput;
+use crate::blocks::{self, Blocks};
 use crate::geometry::Geometry;
+use crate::units::{self, UNIT};
 use crate::{Cluster, Error};
 use cairn_env::BufMut;
 use cairn_erasure::Transform;
@@ -23,6 +26,12 @@ pub(super) struct Packer {
     filled: usize,
     /// The shards of the last group.
     shards: Vec<ShardOutput>,
+    /// The blocks of the unit that is not compressed yet, and the address of the first.
+    unit: Vec<u8>,
+    unit_block: u64,
+    /// For the next page of the index: a block of each compressed unit, with the number of its stored blocks.
+    compressed: Vec<(u64, u8)>,
+    plain_blocks: u64,
 }
 
 impl Packer {
@@ -37,6 +46,10 @@ impl Packer {
             stripe: BufMut::recycled(geometry.width() as usize * BLOCK_SIZE),
             filled: 0,
             shards: Vec::new(),
+            unit: Vec::new(),
+            unit_block: 0,
+            compressed: Vec::new(),
+            plain_blocks: 0,
         }
     }
 
@@ -45,8 +58,39 @@ impl Packer {
         self.info.blocks + (self.filled / BLOCK_SIZE) as u64
     }
 
-    /// Appends data, which must be whole blocks.
-    pub(super) async fn push(&mut self, mut data: &[u8]) -> Result<(), Error> {
+    /// Appends blocks, in the order of their addresses.
+    pub(super) async fn add(&mut self, blocks: Blocks, mut data: &[u8]) -> Result<(), Error> {
+        self.plain_blocks += blocks.end - blocks.start;
+        if !self.info.form.encoding.compression.is_on() {
+            return self.push(data).await;
+        }
+        for part in blocks::split(blocks, UNIT) {
+            if part.start / UNIT != self.unit_block / UNIT {
+                self.end_unit().await?;
+                self.unit_block = part.start;
+            }
+            self.unit.extend_from_slice(data.split_off(..blocks::bytes(&part) as usize).expect("it has these blocks"));
+        }
+        Ok(())
+    }
+
+    async fn end_unit(&mut self) -> Result<(), Error> {
+        let mut plain = std::mem::take(&mut self.unit);
+        let stored = units::compress(&plain);
+        self.compressed.extend(stored.as_ref().map(|stored| (self.unit_block, (stored.len() / BLOCK_SIZE) as u8)));
+        self.push(stored.as_ref().unwrap_or(&plain)).await?;
+        plain.clear();
+        self.unit = plain;
+        Ok(())
+    }
+
+    /// Ends a page of the index, and returns its compressed units.
+    pub(super) async fn end_page(&mut self) -> Result<Vec<(u64, u8)>, Error> {
+        self.end_unit().await?;
+        Ok(std::mem::take(&mut self.compressed))
+    }
+
+    async fn push(&mut self, mut data: &[u8]) -> Result<(), Error> {
         while !data.is_empty() {
             let (part, rest) = data.split_at(data.len().min(self.stripe.len() - self.filled));
             self.stripe[self.filled..][..part.len()].copy_from_slice(part);
@@ -98,12 +142,13 @@ impl Packer {
         Ok(())
     }
 
-    /// Writes the last stripe and makes all shards durable.
-    pub(super) async fn finish(mut self) -> Result<SealedInfo, Error> {
+    /// After the last page: writes the last stripe and makes all shards durable. Also returns the blocks that were
+    /// added.
+    pub(super) async fn finish(mut self) -> Result<(SealedInfo, u64), Error> {
         if self.filled > 0 {
             self.write_stripe().await?;
         }
         ShardOutput::finish_all(self.shards).await?;
-        Ok(self.info)
+        Ok((self.info, self.plain_blocks))
     }
 }

@@ -7,14 +7,15 @@ use super::output::Output;
 use super::packer::Packer;
 use super::space::{Demand, FreeSpace};
 use crate::blocks::{self, BlockSet, Blocks, Footprint, PIECE, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
-use crate::geometry::{IndexPage, PAGE_SPAN};
+use crate::index::{IndexPage, PAGE_SPAN};
 use crate::read::{Cancel, FrozenLayer, Windows};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::ask::layers::stripes;
+use cairn_wire::mds::compression::CompressedBytes;
 use cairn_wire::mds::layers::{Chain, LayerInfo};
 use cairn_wire::mds::stripes::{SealedForm, StripeRequest};
 use cairn_wire::mds::{MdsError, MdsRequest};
@@ -29,6 +30,16 @@ pub(super) struct Sources(Vec<FrozenLayer>);
 pub(super) struct Weight {
     pub stored: u64,
     pub live: u64,
+    /// What `stored` takes after compression.
+    pub packed: u64,
+}
+
+impl Weight {
+    /// What the live bytes will take in this form. Data that was never compressed counts in full.
+    fn live_in(&self, form: Option<SealedForm>) -> u64 {
+        let ratio = CompressedBytes { before: self.stored, after: self.packed };
+        if form.is_some_and(|form| form.encoding.compression.is_on()) { ratio.shrink(self.live) } else { self.live }
+    }
 }
 
 impl Sources {
@@ -50,7 +61,8 @@ impl Sources {
         let mut windows = self.windows();
         while let Some(window) = windows.next(&self.0).await? {
             let mut hidden = BlockSet::new();
-            for (footprint, weight) in self.footprints(&window).await?.iter().zip(&mut weights) {
+            for ((layer, footprint), weight) in self.0.iter().zip(&self.footprints(&window).await?).zip(&mut weights) {
+                weight.packed += layer.packed_size(&window, footprint).await?;
                 weight.stored += blocks::bytes_in(&footprint.data);
                 weight.live += blocks::bytes_in(&blocks::without(footprint.data.clone(), &hidden));
                 hidden.extend(footprint.touched());
@@ -132,31 +144,42 @@ impl Draft {
             self.write_page().await?;
         }
         let Some(packer) = &mut self.packer else { return self.write(blocks.start, data).await };
-        self.page.0.insert(blocks);
-        packer.push(&data).await
+        self.page.0.insert(blocks.clone());
+        packer.add(blocks, &data).await
     }
 
     async fn write_page(&mut self) -> Result<(), Error> {
-        let next = self.packer.as_ref().map_or(0, Packer::next);
-        let (present, first) = std::mem::replace(&mut self.page, (BlockSet::new(), next));
+        let Some(packer) = &mut self.packer else { return Ok(()) };
+        let compressed = packer.end_page().await?;
+        let (present, first) = std::mem::replace(&mut self.page, (BlockSet::new(), packer.next()));
         match present.first() {
-            Some(run) => self.write(run.start / PAGE_SPAN, IndexPage::encode(first, &present)).await,
+            Some(run) => self.write(run.start / PAGE_SPAN, IndexPage::encode(first, &present, &compressed)).await,
             None => Ok(()),
         }
     }
 
-    /// Makes everything durable, and returns the number of packed blocks.
-    async fn finish(mut self, header: &LayerHeader) -> Result<u64, Error> {
+    /// Makes everything durable, and returns the request that commits the draft with the data volume `data`.
+    async fn finish(mut self, data: VolumeId, header: &LayerHeader) -> Result<StripeRequest, Error> {
         self.write_page().await?;
-        let sealed = match self.packer {
+        let packed = match self.packer {
             Some(packer) => Some(packer.finish().await?),
             None => None,
         };
         self.chunks.insert(blocks::HEADER_BLOCK / self.chunk_blocks);
-        self.output
-            .finish(&StripeHeader::Layer { chunks: self.chunks.len() as u64, sealed }.encode(Some(header)))
-            .await?;
-        Ok(sealed.map_or(0, |sealed| sealed.blocks))
+        let chunks = self.chunks.len() as u64;
+        let blocks = packed.map_or(0, |(sealed, _)| sealed.blocks);
+        let (stripe_header, commit) = match packed {
+            Some((sealed, plain_blocks)) if sealed.form.encoding.compression.is_on() => (
+                StripeHeader::Compressed { chunks, sealed, plain_blocks },
+                StripeRequest::DraftCommitCompressed { data, blocks, plain_blocks },
+            ),
+            _ => (
+                StripeHeader::Layer { chunks, sealed: packed.map(|(sealed, _)| sealed) },
+                StripeRequest::DraftCommit { data, blocks },
+            ),
+        };
+        self.output.finish(&stripe_header.encode(Some(header))).await?;
+        Ok(commit)
     }
 }
 
@@ -188,8 +211,8 @@ pub(super) async fn run(
     while let Some(window) = windows.next(&sources.0).await? {
         copy(&sources, window, &blocks::marker_block(&marker), parent.is_some(), &mut draft, progress).await?;
     }
-    let blocks = draft.finish(&LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;
-    cluster.call(MdsRequest::Stripe(StripeRequest::DraftCommit { data, blocks })).await.map(drop)
+    let commit = draft.finish(data, &LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;
+    cluster.call(MdsRequest::Stripe(commit)).await.map(drop)
 }
 
 /// Refuses to rewrite these layers if the draft cannot fit. The layers of another volume are not freed by it.
@@ -201,9 +224,10 @@ pub(super) async fn check_space(
 ) -> Result<(), Error> {
     let mut freed = 0;
     for (info, weight) in infos.iter().zip(weights).filter(|(info, _)| info.volume == infos[0].volume) {
-        freed += Demand::of(cluster, info.data, info.sealed.map(|sealed| sealed.form), weight.stored).await?.raw_size;
+        freed += Demand::of(cluster, info.data, info.sealed.map(|sealed| sealed.form), weight.packed).await?.raw_size;
     }
-    let demand = Demand::of(cluster, infos[0].data, form, weights.iter().map(|weight| weight.live).sum()).await?;
+    let demand =
+        Demand::of(cluster, infos[0].data, form, weights.iter().map(|weight| weight.live_in(form)).sum()).await?;
     FreeSpace::read(cluster).await?.require(demand, freed)
 }
 

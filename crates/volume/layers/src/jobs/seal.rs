@@ -139,9 +139,10 @@ impl Run {
 
     /// The weights before any stripe was pruned. Only a rewrite frees the shards and records that those leave behind.
     fn weights_as_sealed(&self) -> Vec<Weight> {
-        let as_sealed = |(layer, weight): (&LayerInfo, &Weight)| Weight {
-            stored: layer.sealed.map_or(weight.stored, |sealed| sealed.data_size()),
-            ..*weight
+        let as_sealed = |(layer, weight): (&LayerInfo, &Weight)| {
+            let packed = layer.sealed.map_or(weight.packed, |sealed| sealed.data_size());
+            let stored = (u128::from(packed) * u128::from(weight.stored)).checked_div(weight.packed.into());
+            Weight { stored: stored.map_or(packed, |stored| stored as u64), live: weight.live, packed }
         };
         self.chain.layers.iter().zip(&self.weights).map(as_sealed).collect()
     }
@@ -161,8 +162,8 @@ impl Run {
     /// Tells the metadata servers how much the pruned layers still store.
     async fn report_pruned(&self, cluster: &Cluster) -> Result<(), Error> {
         for (layer, weight) in self.chain.layers.iter().zip(&self.weights).skip(1) {
-            if layer.sealed.is_some_and(|sealed| weight.stored < sealed.data_size()) {
-                let request = StripeRequest::Pruned { data: layer.data, blocks: weight.stored / BLOCK_SIZE_U64 };
+            if layer.sealed.is_some_and(|sealed| weight.packed < sealed.data_size()) {
+                let request = StripeRequest::Pruned { data: layer.data, blocks: weight.packed / BLOCK_SIZE_U64 };
                 cluster.call(MdsRequest::Stripe(request)).await?;
             }
         }
@@ -257,6 +258,7 @@ mod tests {
             let mut live = BTreeSet::<u64>::new();
             let weigh = |layer: &BTreeSet<u64>| Weight {
                 stored: layer.len() as u64,
+                packed: layer.len() as u64,
                 live: layer.iter().filter(|block| live.insert(**block)).count() as u64,
             };
             let count = choose(&layers.iter().map(weigh).collect::<Vec<_>>(), 1, LIVE_PERCENT_MIN, HEAD_DEPTH_MAX);

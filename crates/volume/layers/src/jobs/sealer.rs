@@ -1,5 +1,5 @@
-//! Decides when the head of an erasure-coded volume is sealed. Only the chunk servers know how much a head holds, so
-//! the agents look, and queue the job.
+//! Decides when the head of an erasure-coded or compressed volume is sealed. Only the chunk servers know how much a
+//! head holds, so the agents look, and queue the job.
 //!
 //! An agent looks at a volume when the change feed names it, and then until its head has stopped growing. Writes into
 //! chunks that exist are not in the feed, so each round also looks at one other volume that is held, and at one of all.
@@ -10,6 +10,7 @@ use super::{Observer, Round};
 use crate::{Cluster, Error};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::ask::services;
+use cairn_wire::mds::compression::COMPRESSED_FILE_SIZE_MIN;
 use cairn_wire::mds::jobs::JobState;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::services::{Change, Filter};
@@ -209,8 +210,10 @@ async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mu
     let since = before.filter(|(_, old, _)| *old == bytes).map_or(now, |(.., since)| since);
     seen.head = Some((head.data, bytes, since));
     seen.closed_at = closed_at;
-    let is_large = bytes >= (head.size / HEAD_FRACTION).min(HEAD_SIZE_MAX);
-    let is_sealable = bytes >= policy.head_size_min;
+    let is_large = bytes >= (head.size / HEAD_FRACTION).min(HEAD_SIZE_MAX).max(policy.head_size_min);
+    // A smaller file is compressed too, but only once and when it rests.
+    let is_uncompressed = chain.layers.len() == 1 && plan.form.is_some_and(|form| form.encoding.compression.is_on());
+    let is_sealable = bytes >= policy.head_size_min || (is_uncompressed && bytes >= COMPRESSED_FILE_SIZE_MIN);
     let is_idle = now.saturating_since(since) >= policy.idle;
     let is_held = closed_at.is_none();
     let effort = if is_sealable && (is_large || is_idle) {

@@ -6,6 +6,7 @@ use super::cache::Cache;
 use super::sealed::Sealed;
 use crate::blocks::{self, BlockSet, Blocks, Footprint, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::cluster::{Backoff, callback};
+use crate::index::Kept;
 use crate::{Cluster, Error};
 use cairn_client::{FrozenRead, FrozenReply};
 use cairn_env::Buf;
@@ -167,7 +168,7 @@ impl FrozenLayer {
     /// The stored blocks of a run within one aligned piece.
     pub(crate) async fn read(&self, blocks: Blocks) -> Result<Buf, Error> {
         match &self.sealed {
-            Some(sealed) => Box::pin(sealed.read(self, blocks)).await,
+            Some(sealed) => Box::pin(sealed.read(self, blocks, self.cluster.backend().workers())).await,
             None => self.read_replicated(blocks).await,
         }
     }
@@ -273,9 +274,17 @@ impl FrozenLayer {
         Ok(WhiteoutPage::clone(&*self.whiteouts.get(at, load).await?))
     }
 
-    /// The blocks of a sealed layer within one window, as ascending runs with the numbers of their stripes.
-    pub(crate) async fn stripes(&self, blocks: Blocks) -> Result<Vec<(u64, Blocks)>, Error> {
+    /// The blocks of a sealed layer within one window, by ascending stripes.
+    pub(crate) async fn stripes(&self, blocks: Blocks) -> Result<Vec<Kept>, Error> {
         self.sealed.as_ref().expect("only a sealed layer has stripes").stripes(self, blocks).await
+    }
+
+    /// The bytes that the layer's `footprint` in a window takes, without replicas and parity.
+    pub(crate) async fn packed_size(&self, window: &Blocks, footprint: &Footprint) -> Result<u64, Error> {
+        if !self.info.sealed.is_some_and(|sealed| sealed.form.encoding.compression.is_on()) {
+            return Ok(blocks::bytes_in(&footprint.data));
+        }
+        Ok(self.stripes(window.clone()).await?.iter().map(|kept| kept.packed_count * BLOCK_SIZE_U64).sum())
     }
 
     /// The footprint within one window.

@@ -4,10 +4,11 @@ use super::cache::Cache;
 use super::{FrozenLayer, ShardReader};
 use crate::Error;
 use crate::blocks::{self, BlockSet, Blocks, Stored};
-use crate::geometry::{IndexPage, PAGE_SPAN};
+use crate::index::{IndexPage, Kept, PAGE_SPAN};
+use cairn_client::Workers;
+use cairn_env::Buf;
 use cairn_env::block::BlockError;
-use cairn_env::{Buf, BufMut};
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_types::BLOCK_SIZE_U64;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use futures::future::try_join_all;
 use std::rc::Rc;
@@ -49,13 +50,15 @@ impl Sealed {
             }
             let detail = "the index of a sealed layer is not valid".to_owned();
             let invalid = BlockError::Damaged { offset: number * PAGE_SPAN * BLOCK_SIZE_U64, detail };
-            Ok((Some(Box::new(IndexPage::decode(&stored, self.blocks).ok_or(invalid)?)), size_of::<IndexPage>()))
+            let page = IndexPage::decode(&stored, self.blocks).ok_or(invalid)?;
+            let size = page.size();
+            Ok((Some(Box::new(page)), size))
         };
         self.pages.get(number, load).await
     }
 
     /// Reads a run within one aligned piece; absent blocks are zeros.
-    pub(super) async fn read(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Buf, Error> {
+    pub(super) async fn read(&self, layer: &FrozenLayer, blocks: Blocks, workers: Workers) -> Result<Buf, Error> {
         let page = self.page(layer, blocks.start / PAGE_SPAN).await?;
         let Some(page) = page.as_deref() else { return Ok(blocks::zeros(&blocks)) };
         let packed = page.packed(&blocks);
@@ -74,31 +77,29 @@ impl Sealed {
                 .await
                 .map(|pieces| blocks::concat(&pieces).freeze()),
         };
+        let offset = blocks.start * BLOCK_SIZE_U64;
+        let damaged = |detail: String| Error::from(BlockError::Damaged { offset, detail });
         let stored = stored.map_err(|error| match error {
-            Error::Block(BlockError::Damaged { detail, .. }) => {
-                BlockError::Damaged { offset: blocks.start * BLOCK_SIZE_U64, detail }.into()
-            }
+            Error::Block(BlockError::Damaged { detail, .. }) => damaged(detail),
             other => other,
         })?;
-        if stored.len() as u64 == blocks::bytes(&blocks) {
-            return Ok(stored);
-        }
-        let mut spread = BufMut::zeroed(blocks::bytes(&blocks) as usize);
-        let mut rest = &stored[..];
-        for run in page.present(blocks.clone()) {
-            let part = rest.split_off(..blocks::bytes(&run) as usize).expect("the page counted these blocks");
-            spread[(run.start - blocks.start) as usize * BLOCK_SIZE..][..part.len()].copy_from_slice(part);
-        }
-        Ok(spread.freeze())
+        let content = page.unpack(blocks, stored, geometry.width(), workers);
+        content.ok_or_else(|| damaged("a compressed unit does not expand to its size".to_owned()))
     }
 
     /// The blocks that the layer has.
     pub(super) async fn present(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<BlockSet, Error> {
-        Ok(self.stripes(layer, blocks).await?.into_iter().map(|(_, run)| run).collect())
+        Ok(self
+            .stripes(layer, blocks)
+            .await?
+            .into_iter()
+            .map(|kept| kept.blocks)
+            .filter(|run| !run.is_empty())
+            .collect())
     }
 
-    /// The same as ascending runs, each with the number of its stripe.
-    pub(super) async fn stripes(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Vec<(u64, Blocks)>, Error> {
+    /// The same by ascending stripes.
+    pub(super) async fn stripes(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Vec<Kept>, Error> {
         let numbers = blocks.start / PAGE_SPAN..blocks.end.div_ceil(PAGE_SPAN);
         let mut numbers = Vec::from_iter(numbers);
         if numbers.len() > 1 {
@@ -109,7 +110,7 @@ impl Sealed {
         for number in numbers {
             if let Some(page) = self.page(layer, number).await?.as_deref() {
                 let span = (number * PAGE_SPAN).max(blocks.start)..((number + 1) * PAGE_SPAN).min(blocks.end);
-                present.extend(page.kept(span, self.shards.geometry.width()));
+                page.list_kept(span, self.shards.geometry.width(), &mut present);
             }
         }
         Ok(present)

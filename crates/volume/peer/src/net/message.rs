@@ -39,6 +39,9 @@ pub struct Description {
     pub settings: Settings,
     #[serde(default, skip_serializing_if = "Qos::is_empty")]
     pub qos: Qos,
+    /// It is not in `qos`, where a peer of release 0.5.0 would refuse it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_compressed: bool,
     pub tags: BTreeMap<String, String>,
     /// The volume belongs in the sender's cluster, wherever it was created.
     pub is_home: bool,

@@ -26,7 +26,7 @@ pub(super) async fn create(disks: &Disks, cluster: &Cluster) -> Result<()> {
     disks.change(cluster, CODED, &runs).await?;
     let volume = cluster.volume(CODED).await?.volume;
     // The cluster has one chunk server.
-    cluster.call(crate::layers::set_scheme(volume, Encoding { data: 1, parity: 0 }, true)).await?;
+    cluster.call(crate::layers::set_scheme(volume, Encoding::new(1, 0), true)).await?;
     cluster.seal(volume, SealEffort::Full).await?;
     await_jobs(cluster).await
 }

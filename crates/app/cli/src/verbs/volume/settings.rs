@@ -6,6 +6,7 @@ use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
 use cairn_command::lists;
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::qos::{FAST_TIER, KEYS, Qos, Unit, unit_of};
 use cairn_wire::mds::stripes::Encoding;
@@ -20,6 +21,9 @@ pub struct NewVolumeArgs {
     /// Erasure coding with M data and N parity shards, such as 3+2, in place of replicas. It needs M+N failure domains.
     #[arg(long, value_name = "M+N", conflicts_with = "replicas")]
     encoding: Option<Encoding>,
+    /// Compresses data once it rests: zstd or none.
+    #[arg(long, value_name = "METHOD")]
+    compression: Option<Compression>,
     /// Failure domain that no two replicas share: disk, host, rack, row, room or site.
     #[arg(long, value_parser = failure_domain)]
     failure_domain: Option<FailureDomain>,
@@ -68,7 +72,7 @@ impl NewVolumeArgs {
             self.tag.iter().map(|word| split_tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
         let fast_tier = self.fast_tier.map(|tier| format!("{FAST_TIER}={tier}"));
         lists::refuse_repeats(fast_tier.iter().chain(&self.qos))?;
-        let mut qos = Qos::default();
+        let mut qos = Qos::default().with_compression(self.compression);
         if let Some(tier) = self.fast_tier {
             qos.set(FAST_TIER, tier.into());
         }
@@ -112,6 +116,7 @@ fn qos_setting(word: &str) -> Result<Qos> {
         Some(Unit::OperationsPerSecond) => iops_limit(text),
         Some(Unit::BytesPerSecond) => bandwidth_limit(text),
         Some(Unit::Seconds) => crate::units::seconds(text).map_err(|error| error.to_string()),
+        Some(Unit::Compression) => text.parse::<Compression>().map(|it| it.is_on().into()),
         Some(Unit::Tier) if text.trim().eq_ignore_ascii_case("none") => Ok(0),
         Some(_) => text.trim().parse().map_err(|_| format!("`{text}` is not a whole number")),
     };

@@ -9,6 +9,7 @@ use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::health::{self, VolumeHealth};
 use cairn_admin::qos::{self, FAST_REPLICAS, FAST_TIER, Qos};
 use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::space::{Compressed, compressed};
 use cairn_admin::usage::with_details;
 use cairn_admin::volumes::{Volume, is_of_s3};
 use cairn_admin::{Local, locks};
@@ -73,12 +74,16 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let usage_of = |it: &SnapshotInfo| space.as_ref().and_then(|space| space.snapshots.get(&it.layer)).copied();
     let snapshots = Vec::from_iter(snapshots.iter().map(|it| (it.label.name.clone(), usage_of(it))));
     let usage = space.map(|space| space.volume);
+    let compressed = if details.sealed_size > 0 { compressed(cluster, Some(volume)).await? } else { None };
     let shown = Volume::new(cluster_id, &info, details.clone(), used);
     if count_space.is_none() {
         super::warn(qos::idle_bursts(&shown));
     }
     let mut json = serde_json::to_value(shown)?;
     if count_space.is_some() {
+        if let Some(compressed) = compressed {
+            json["compressed"] = serde_json::to_value(compressed)?;
+        }
         json["space"] = usage_json(usage.as_ref());
         json["snapshots"] =
             snapshots.iter().map(|(name, it)| json!({"name": name, "space": usage_json(it.as_ref())})).collect();
@@ -87,7 +92,7 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let is_locked = locks::is_locked(cluster, volume).await?;
     let forwarder = if is_locked { locks::forwarders(cluster).await?.get(&volume).copied() } else { None };
     Ok(Report::new(json, move |_| {
-        print_settings(cluster_id, &info, details, used, usage);
+        print_settings(cluster_id, &info, details, used, usage, compressed);
         print_use(&info, is_locked, forwarder, &dependents);
         print_snapshots(snapshots);
     }))
@@ -103,6 +108,7 @@ fn print_settings(
     mut details: VolumeDetails,
     used: u64,
     usage: Option<Usage>,
+    compressed: Option<Compressed>,
 ) {
     let volume = info.volume;
     row("name", &info.name);
@@ -132,6 +138,8 @@ fn print_settings(
         .collect();
     for (key, value) in [
         ("encryption", key.map(|id| format!("AES-256-XTS, key {id}"))),
+        ("compression", qos.compression().map(|it| it.to_string())),
+        ("compressed", compressed.map(|it| it.to_string())),
         ("sealed", (details.sealed_size > 0).then(|| format_size(details.sealed_size).to_string())),
         ("parent", details.parent_name.clone()),
         ("template", details.template.clone()),

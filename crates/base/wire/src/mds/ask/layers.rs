@@ -81,6 +81,7 @@ pub mod files {
 
 pub mod stripes {
     use super::{Epoch, LayerId, MdsReply, MdsRequest, VolumeId};
+    use crate::mds::compression::CompressedBytes;
     use crate::mds::stripes::{
         SealEffort, SealPlan, SealedForm, SealedInfo, ShardEntry, StripeCounts, StripeReply, StripeRequest,
     };
@@ -96,6 +97,9 @@ pub mod stripes {
     requests! {
         StripeRequest => MdsRequest::Stripe;
         Counts -> StripeCounts { MdsReply::Stripe(StripeReply::Counts(counts)) => counts }
+        Compressed { volume: Option<VolumeId> } -> CompressedBytes {
+            MdsReply::Stripe(StripeReply::Compressed(bytes)) => bytes
+        }
         Group { data: VolumeId, group: u64 } -> Option<Vec<Option<ShardEntry>>> {
             MdsReply::Stripe(StripeReply::Group(shards)) => shards
         }

@@ -9,7 +9,9 @@ use crate::{Error, Result};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_types::InodeId;
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::compression::COMPRESSION;
 use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::BTreeSet;
 
@@ -71,7 +73,7 @@ impl Placer<'_> {
         let settings = Settings { redundancy, failure_domain, tier, ..Settings::default() };
         let (name, value) = wanted.scheme();
         let require = |count: usize| layout.require(root.with(&settings), &format!("{name}={value}"), count);
-        if let Some(encoding) = wanted.encoding {
+        if let Some(encoding) = Encoding::of_layers(wanted.encoding, wanted.redundancy.replicas(), wanted.compression) {
             return require(encoding.shards());
         }
         layout.require_writable(root, &settings)?;
@@ -89,10 +91,18 @@ impl Placer<'_> {
     /// Sets the attributes of an empty file or directory, unless it has inherited them.
     pub async fn apply(&self, inode: InodeId, wanted: StorageAttributes, inherited: StorageAttributes) -> Result<()> {
         let client = &self.attempt.local.client;
-        let request = |it: StorageAttributes| MdsRequest::AttributesSet { inode, pairs: it.pairs() };
         if wanted == inherited {
             return Ok(());
         }
+        let may_compress = !wanted.compression.is_on() || Namespace(&self.attempt.local).key(inode).await?.is_none();
+        let request = |it: StorageAttributes| {
+            let mut pairs = it.pairs();
+            pairs.retain(|(name, _)| may_compress || name != COMPRESSION);
+            if inherited.compression.is_on() && !it.compression.is_on() {
+                pairs.push((COMPRESSION.to_owned(), it.compression.to_string()));
+            }
+            MdsRequest::AttributesSet { inode, pairs }
+        };
         match client.call(request(wanted)).await {
             // Where small files are not packed, an encrypted file has layers from its creation on.
             Err(MdsError::Refused(_)) if wanted.chunk_shift != inherited.chunk_shift => {

@@ -2,6 +2,7 @@
 
 use crate::blocks::{self, BlockSet, Blocks, Stored};
 use crate::geometry::Geometry;
+use crate::index::Kept;
 use crate::jobs::space::Demand;
 use crate::read::{Cancel, FrozenLayer, Windows};
 use crate::{Cluster, Error};
@@ -21,13 +22,15 @@ pub(super) enum Wanted {
     Wasteful,
 }
 
-/// A whole stripe, by the addresses of its blocks.
+/// A whole stripe, by the addresses of its blocks. It has all blocks of a compressed unit that reaches into it.
 #[derive(Default)]
 pub(super) struct Stripe {
     pub number: u64,
     pub blocks: BlockSet,
     /// Those that no layer above hides. It may lack some until [`Search::shown`] has confirmed it.
     pub live: BlockSet,
+    /// The stored blocks that were seen of it.
+    packed_count: u64,
     /// Whether the top layer hides one of them.
     is_hit: bool,
 }
@@ -145,7 +148,7 @@ impl Search {
     }
 
     pub(super) fn is_wanted(&self, stripe: &Stripe, wanted: Wanted) -> bool {
-        let size = blocks::bytes_in(&stripe.blocks);
+        let size = stripe.packed_count * BLOCK_SIZE_U64;
         let live_size = blocks::bytes_in(&stripe.live);
         match wanted {
             Wanted::Hidden => live_size == 0,
@@ -164,22 +167,23 @@ impl Search {
         let mut found = Vec::new();
         let mut live_size = 0;
         let mut stripe = Stripe::default();
-        let mut count = 0;
         let mut windows = self.windows(from);
         while let Some(window) = windows.next([self.target()]).await? {
             let runs = self.target().stripes(window.clone()).await?;
             let (by_top, by_all) = if runs.is_empty() { Default::default() } else { self.hidden(&window).await? };
-            for (number, run) in runs {
+            for Kept { stripe: number, blocks: run, packed_count } in runs {
                 if number != stripe.number {
                     stripe = Stripe { number, ..Stripe::default() };
-                    count = 0;
                 }
-                count += run.end - run.start;
-                stripe.is_hit |= by_top.overlaps(&run);
-                stripe.live.extend(by_all.gaps(&run));
-                stripe.blocks.insert(run);
+                stripe.packed_count += packed_count;
+                if !run.is_empty() {
+                    stripe.is_hit |= by_top.overlaps(&run);
+                    stripe.live.extend(by_all.gaps(&run));
+                    stripe.blocks.insert(run);
+                }
                 // A stripe that was seen only in part may have live blocks elsewhere.
-                if count == geometry.width().min(total - number * geometry.width()) && filter(&stripe) {
+                let is_whole = stripe.packed_count == geometry.width().min(total - number * geometry.width());
+                if is_whole && !stripe.blocks.is_empty() && filter(&stripe) {
                     live_size += blocks::bytes_in(&stripe.live);
                     found.push(std::mem::take(&mut stripe));
                     if live_size >= live_size_max || found.len() >= cairn_stdx::limit!(STRIPES_MAX, 5) {
@@ -208,7 +212,7 @@ mod tests {
     #[test]
     fn live_blocks_are_copied_only_if_that_frees_space() {
         for (data, parity, live_percent_max) in [(1, 0, 87), (2, 1, 65), (3, 2, 48), (8, 2, 36)] {
-            let is_pruned = |live: &u64| is_wasteful(100, *live, Encoding { data, parity }, u64::from(parity) + 1);
+            let is_pruned = |live: &u64| is_wasteful(100, *live, Encoding::new(data, parity), u64::from(parity) + 1);
             assert_eq!((0..=100).take_while(is_pruned).last(), Some(live_percent_max), "{data}+{parity}");
         }
     }

@@ -4,7 +4,8 @@
 use super::search::{Search, Stripe, Wanted};
 use super::{Pruner, RECORD, UNMAPS_IN_FLIGHT_MAX, close};
 use crate::blocks::{self, BlockSet, Blocks, HEADER_BLOCK, Stored};
-use crate::geometry::{Geometry, IndexPage, PAGE_SPAN, SHARD_START};
+use crate::geometry::{Geometry, SHARD_START};
+use crate::index::{IndexPage, PAGE_SPAN};
 use crate::jobs::output::in_time;
 use crate::open_layer::{OpenLayer, WriteMode};
 use crate::{Cluster, Error};

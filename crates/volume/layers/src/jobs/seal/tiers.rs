@@ -51,7 +51,7 @@ mod tests {
 
     /// Rotates the snapshots of a full volume. Returns the blocks that each round has changed, and copied.
     fn rotate(rounds: u64, mut change: impl FnMut(u64) -> BTreeSet<u64>) -> (Vec<u64>, Vec<u64>) {
-        let whole = |blocks: u64| Weight { stored: blocks * BLOCK_SIZE_U64, live: blocks * BLOCK_SIZE_U64 };
+        let whole = |blocks: u64| Weight { stored: blocks * BLOCK_SIZE_U64, live: blocks * BLOCK_SIZE_U64, packed: 0 };
         let mut weights = vec![whole(BLOCKS)];
         // The first round in each layer, and the round in which each block was last written.
         let mut first_rounds = vec![0];

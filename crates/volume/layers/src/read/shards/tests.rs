@@ -11,7 +11,7 @@ use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-const ENCODING: Encoding = Encoding { data: 2, parity: 1 };
+const ENCODING: Encoding = Encoding::new(2, 1);
 const CHUNK_SIZE: u64 = 1 << 20;
 const STRIP_SIZE: usize = 8 * BLOCK_SIZE;
 const DATA: VolumeId = VolumeId(9);
