@@ -64,9 +64,9 @@ fn requests_and_connections_fail_alone(cluster: &Cluster) {
     let http_request = http_request.as_bytes();
     let places = [
         ("mgmt", "an API request", "/api_port", http_request),
-        ("mgmt", "an API connection", "/api_port", http_request),
+        ("mgmt", "an HTTP connection", "/api_port", http_request),
         ("s3", "an S3 request", "/s3_port", http_request),
-        ("s3", "an S3 connection", "/s3_port", http_request),
+        ("s3", "an HTTP connection", "/s3_port", http_request),
         ("nbd", "an NBD connection", "/nbd_port", ZEROS),
         ("iscsi", "an iSCSI login", "/iscsi_port", ZEROS),
         ("nvme", "an NVMe connection", "/nvme_port", ZEROS),

@@ -13,6 +13,7 @@ use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
 use cairn_service::Batch;
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::ask;
+use cairn_wire::mds::encryption::KeyId;
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -37,14 +38,21 @@ fn defaults_to(bucket: &Bucket, name: &str, id: &str) -> bool {
 }
 
 impl Catalog {
+    /// The keys to which a plan holds this bucket, the default first. None leaves the choice free.
+    pub async fn project_keys(&self, bucket: &Bucket) -> Result<Vec<KeyId>, cairn_service::Error> {
+        let owner = self.view().user(&bucket.owner).await?;
+        let Some(name) = owner.and_then(|user| user.project.clone()) else { return Ok(Vec::new()) };
+        let terms = self.handle().store().get::<Terms>(&plans::terms_key(&name)).await?;
+        if terms.is_none_or(|terms| terms.value.own_settings) {
+            return Ok(Vec::new());
+        }
+        Ok(self.handle().ask(ask::projects::Describe { name }).await?.0.keys)
+    }
+
     /// A new bucket in a project with a plan has the project's first key as its default encryption.
     pub(crate) async fn with_project_key(&self, mut bucket: Bucket) -> Result<Bucket, cairn_service::Error> {
-        let owner = self.refresh().await?.user(&bucket.owner).await?;
-        let Some(name) = owner.and_then(|user| user.project.clone()) else { return Ok(bucket) };
-        let terms = self.handle().store().get::<Terms>(&plans::terms_key(&name)).await?;
-        if terms.is_some_and(|terms| !terms.value.own_settings)
-            && let Some(key) = self.handle().ask(ask::projects::Describe { name }).await?.0.keys.first()
-        {
+        self.refresh().await?;
+        if let Some(key) = self.project_keys(&bucket).await?.first() {
             let document = format!(
                 "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
                  <KMSMasterKeyID>{key}</KMSMasterKeyID><SSEAlgorithm>aws:kms</SSEAlgorithm>\

@@ -7,6 +7,7 @@ use crate::catalog::{Bucket, Catalog, Quota};
 use crate::lock;
 use crate::model::Usage;
 use cairn_service::Error;
+use cairn_wire::mds::ask;
 use cairn_wire::mds::plans::{STORED, Stored};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -175,7 +176,11 @@ impl Catalog {
         if let Some(name) = project {
             if !published.rooms.contains_key(name) {
                 let stored = self.handle.store().get::<Stored>(&format!("{STORED}{name}")).await?.map(|it| it.value);
-                let room = stored.and_then(|it| Some(it.quota?.saturating_sub(it.total() - it.objects)));
+                let room = match stored {
+                    Some(it) => it.quota.map(|quota| quota.saturating_sub(it.total() - it.objects)),
+                    // A new project has no sample yet.
+                    None => self.handle.ask(ask::projects::Describe { name: name.clone() }).await?.0.quota,
+                };
                 published.rooms.insert(name.clone(), room);
             }
             let users = view.users().await?;

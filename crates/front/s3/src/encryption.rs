@@ -64,6 +64,27 @@ async fn source_of(catalog: &Catalog, bucket: &Bucket, algorithm: &str, key_id: 
     }
 }
 
+/// Refuses any other key than those of the bucket's project, and also no key.
+pub async fn check_plan(catalog: &Catalog, bucket: &Bucket, source: Option<&KeySource>) -> Result<()> {
+    let keys = catalog.project_keys(bucket).await?;
+    if keys.is_empty() || matches!(source, Some(KeySource::Named(id, _)) if keys.contains(id)) {
+        return Ok(());
+    }
+    Err(fail!(AccessDenied, "the buckets of this project are encrypted with one of its keys"))
+}
+
+/// The key that a request asks for. In a project with keys, one that names none gets the first.
+async fn requested(catalog: &Catalog, bucket: &Bucket, algorithm: &str, key_id: Option<&str>) -> Result<KeySource> {
+    if matches!((algorithm, key_id), ("AES256" | "aws:kms", None))
+        && let Some(key) = catalog.project_keys(bucket).await?.first()
+    {
+        return source_of(catalog, bucket, "aws:kms", Some(&key.to_string())).await;
+    }
+    let source = source_of(catalog, bucket, algorithm, key_id).await?;
+    check_plan(catalog, bucket, Some(&source)).await?;
+    Ok(source)
+}
+
 /// The key that the default encryption of a bucket names.
 pub async fn default_source(
     catalog: &Catalog,
@@ -118,7 +139,7 @@ pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attribute
         (false, None, None, None) => return Ok(None),
         (false, None, None, Some(default)) => default_source(call.objects.catalog(), bucket, default).await?,
         (false, algorithm, key_id, _) => {
-            source_of(call.objects.catalog(), bucket, algorithm.unwrap_or_default(), key_id).await?
+            requested(call.objects.catalog(), bucket, algorithm.unwrap_or_default(), key_id).await?
         }
     };
     let key = key_of(call, &source, customer).await?;

@@ -213,6 +213,9 @@ impl Owner {
     /// Adds what one target has.
     #[boxed]
     pub async fn search(&self, local: &Local, target: &str, searches_all: bool, found: &mut Found) -> Result<()> {
+        if !searches_all && self.series.is_empty() {
+            return Ok(());
+        }
         let store = crate::store(local);
         let repository = targets::open(&store, target).await?;
         let checks = checks::of_target(&store, target).await?;

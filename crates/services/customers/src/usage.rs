@@ -15,9 +15,12 @@ use cairn_wire::mds::ask;
 use cairn_wire::mds::compression::{COMPRESSION, CompressedBytes};
 use cairn_wire::mds::projects::PROJECT_TAG;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A project's backups are counted in every so many samples, because that lists their targets.
 const SAMPLES_PER_LISTING: u64 = 60;
+/// After a listing of this length, a sample lists no more. A target that hangs must not stop the bills and quotas.
+const LISTING_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Agents and management services run it.
 pub const PROJECTS: Source = Source {
@@ -59,12 +62,19 @@ async fn observe(local: &Local, sample: &mut Sample) -> Result<()> {
     // Only the cluster's ratio is known for files and objects.
     let ratio = local.cluster.compressed(None).await?;
     let object_ratio = if catalog(local).compression().await?.is_on() { ratio } else { CompressedBytes::default() };
+    let mut is_stalled = false;
     for (index, project) in (0..).zip(&all) {
         let name = &project.name;
         let account = Item::account_of(name, &plans::terms(&local.cluster, name).await?.id);
         let old = store.get::<Stored>(&plans::stored_key(name)).await?;
         let is_due = old.is_none() || (sample.memory.samples + index).is_multiple_of(SAMPLES_PER_LISTING);
-        let counted = if is_due { count_backups(local, name).await? } else { None };
+        let mut counted = None;
+        if is_due && !is_stalled {
+            match local.cluster.within(LISTING_TIME_MAX, count_backups(local, name)).await {
+                Some(bytes) => counted = bytes?,
+                None => is_stalled = true,
+            }
+        }
         let stored = Stored {
             volumes: volumes.get(&account).copied().unwrap_or(0),
             files: project.files_size,

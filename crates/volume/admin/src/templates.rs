@@ -8,7 +8,7 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange};
-use cairn_wire::mds::{MdsError, MdsRequest, VolumeInfo};
+use cairn_wire::mds::{MdsError, MdsRequest, VolumeInfo, ask};
 use futures::StreamExt;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -156,9 +156,22 @@ async fn apply(cluster: &Cluster, name: &str, members: &[VolumeInfo]) -> Result<
     Err(Error::Partial(Box::new(Error::Refused(text))))
 }
 
-/// Deletes a template. Volumes keep their settings.
+/// Deletes a template that no project lists. Volumes keep their settings.
 #[boxed]
 pub async fn delete(cluster: &Cluster, name: &str) -> Result<()> {
+    let projects = cluster.ask(ask::projects::List).await?;
+    if let Some((project, _)) = projects.iter().find(|(project, _)| project.templates.iter().any(|it| it == name)) {
+        let user = &project.name;
+        return Err(Error::Used(format!(
+            "project `{user}` lists template {name}; give it others with `cairn project set {user} --template NAME`"
+        )));
+    }
+    remove(cluster, name).await
+}
+
+/// As [`delete`], also if a project lists it, for a caller that creates it anew.
+#[boxed]
+pub async fn remove(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.call(MdsRequest::Catalog(CatalogRequest::TemplateDelete { name: name.to_owned() })).await?;
     Ok(())
 }

@@ -139,7 +139,7 @@ fn a_tag_limited_token_uses_only_what_it_was_given_and_takes_nothing_reserved() 
     }
 
     for name in [".hidden", ".incoming-7-tier1", "globex-disk@monday"] {
-        new(name, "tier", json!(0)).expect_problem(400, "invalid");
+        new(name, "iops_limit", json!(100)).expect_problem(400, "invalid");
         acme.patch("/volumes/acme-1", json!({"name": name})).expect_problem(400, "invalid");
     }
     acme.post("/volumes/acme-1/snapshots", json!({"name": "own"})).expect(201);

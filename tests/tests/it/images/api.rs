@@ -89,7 +89,7 @@ fn a_tenant_uploads_and_downloads_its_own_images_and_is_audited() {
         ("name=bad", &qcow2[..qcow2.len() - 600], 400, "truncated"),
         ("name=bad&format=qcow2", &raw[..], 400, "not a qcow2 image"),
         ("name=bad&dry_run=true", &b"KDMV"[..], 400, "VMDK"),
-        ("name=bad&dry_run=true&tier=9", &raw[..512], 400, "tier"),
+        ("name=bad&dry_run=true&tier=9", &raw[..512], 403, "come from a template"),
         ("name=bad&encrypt=k", &raw[..], 400, "unknown parameter `encrypt`"),
         ("name=bad&encryption_key=k", &raw[..], 404, "given no key"),
         ("name=bad&tag=images%3Dimages-b", &raw[..], 403, "tag"),
@@ -98,6 +98,7 @@ fn a_tenant_uploads_and_downloads_its_own_images_and_is_audited() {
         let reply = own.upload(query, body);
         assert!(reply.status == status && reply.text.contains(why), "{query}: {reply:?}");
     }
+    admin.post("/volumes", json!({"name": "bad", "size": 4096, "tier": 9})).expect_problem(400, "invalid");
     own.api.post("/volume-imports?name=bad", json!({})).expect_problem(415, "unsupported_media_type");
     admin.get("/volumes/bad").expect(404);
     viewer.upload("name=bad", &raw[..]).expect_problem(403, "forbidden");

@@ -194,7 +194,7 @@ fn a_token_for_one_tag_has_its_own_trash_in_the_api() {
         let token = admin.post("/tokens", json!({"name": tag.replace('=', "-"), "role": "operator", "tag": tag}));
         admin.with_token(token.expect(201)["token"].as_str().expect("a token"))
     });
-    let id = own.post("/volumes", json!({"name": "binned", "size": MIB, "chunk_size": MIB})).expect(201)["id"].clone();
+    let id = own.post("/volumes", json!({"name": "binned", "size": MIB})).expect(201)["id"].clone();
     own.post("/volumes/binned/snapshots", json!({"name": "a"})).expect(201);
     own.post("/volumes/binned/rollback", json!({"snapshot": "a", "keep_as": "auto-b"})).expect_problem(400, "invalid");
     own.post("/volumes/binned/rollback", json!({"snapshot": "a", "keep_as": "b"})).expect(200);

@@ -54,7 +54,7 @@ pub enum ProjectVerb {
         #[arg(long)]
         purge: bool,
         /// Changes nothing, and lists what the purge would destroy.
-        #[arg(long, requires = "purge")]
+        #[arg(long, requires = "purge", add = Mark::DryRun)]
         dry_run: bool,
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]

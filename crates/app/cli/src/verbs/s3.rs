@@ -149,7 +149,11 @@ pub enum UserCommand {
     },
     /// Lists the users with their usage.
     #[command(add = Facts::READS)]
-    List,
+    List {
+        /// Only those of this project.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
+    },
     /// Shows a user with keys, buckets and usage.
     #[command(add = Facts::READS)]
     Show(UserName),
@@ -363,7 +367,11 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
             };
             Ok(Report::new(with_catalog(context, create)?, print_credentials))
         }
-        UserCommand::List => Ok(Report::new(with_catalog(context, async |it| it.list_users().await)?, print_users)),
+        UserCommand::List { project } => {
+            let mut users = with_catalog(context, async |it| it.list_users().await)?;
+            users.retain(|user| project.is_none() || user.project == *project);
+            Ok(Report::new(users, print_users))
+        }
         UserCommand::Show(UserName { user }) => {
             Ok(Report::new(with_catalog(context, async |it| it.user_info(user).await)?, print_user))
         }

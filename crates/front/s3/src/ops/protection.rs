@@ -98,7 +98,8 @@ pub async fn put_bucket_encryption(
         let default = ServerSideEncryptionByDefault { sse_algorithm, kms_master_key_id: None };
         configuration.rules[0].apply_server_side_encryption_by_default = Some(default);
     }
-    encryption::default_source(call.objects.catalog(), &bucket, &configuration).await?;
+    let source = encryption::default_source(call.objects.catalog(), &bucket, &configuration).await?;
+    encryption::check_plan(call.objects.catalog(), &bucket, Some(&source)).await?;
     let change = |bucket: &mut Bucket| {
         if let Some(blocked) = blocked {
             blocked.set(bucket);
@@ -112,6 +113,8 @@ pub async fn delete_bucket_encryption(
     call: &mut Call,
     input: DeleteBucketEncryptionInput,
 ) -> Result<DeleteBucketEncryptionOutput> {
+    let bucket = call.bucket(&input.bucket, "PutEncryptionConfiguration", None).await?;
+    encryption::check_plan(call.objects.catalog(), &bucket, None).await?;
     remove_document(call, &input.bucket, "PutEncryptionConfiguration", ServerSideEncryptionConfiguration::NAME).await
 }
 

@@ -186,7 +186,7 @@ impl Applier<'_> {
         let present = templates::list(cluster).await?.into_iter().find(|template| template.name == name);
         // A change would keep the settings that the former template left open.
         if present.is_some() {
-            templates::delete(cluster, name).await?;
+            templates::remove(cluster, name).await?;
         }
         let restored = templates::set(cluster, former, true).await?;
         Ok(replaced(present.is_some_and(|other| other != restored)))

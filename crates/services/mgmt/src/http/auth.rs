@@ -97,7 +97,8 @@ pub fn check_origin(headers: &HeaderMap) -> ApiResult<()> {
 
 /// Applies the defaults: a viewer changes nothing, and a tag-limited token stays within the routes made for it.
 pub(crate) fn authorize(caller: &Caller, method: &Method, rules: &Rules) -> ApiResult<()> {
-    if let Some(tag) = caller.scope.tag().filter(|_| !rules.is_scoped) {
+    let is_open = rules.is_scoped || (rules.is_for_customers && caller.scope.project().is_some());
+    if let Some(tag) = caller.scope.tag().filter(|_| !is_open) {
         return Err(Problem::forbidden(format!("this token is limited to the volumes with the tag {tag}")));
     }
     if method.is_safe() || matches!(rules.login, Login::Ends | Login::Changes) {

@@ -42,6 +42,9 @@ pub struct Rules {
     /// The handler checks the tag of a token itself. A tag-limited token reaches no other route.
     #[serde(skip_serializing_if = "is_default")]
     pub is_scoped: bool,
+    /// Of the limited callers, only those of a project reach it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_for_customers: bool,
     /// It reads the keys or the templates that a token may use.
     #[serde(skip_serializing_if = "is_default")]
     pub reads_grants: bool,
@@ -103,6 +106,7 @@ impl Rules {
     pub const NONE: Self = Self {
         login: Login::Needed,
         is_scoped: false,
+        is_for_customers: false,
         reads_grants: false,
         is_for_members: false,
         subject: None,
@@ -118,6 +122,10 @@ impl Rules {
 
     pub fn scoped(self) -> Self {
         Self { is_scoped: true, ..self }
+    }
+
+    pub fn for_customers(self) -> Self {
+        Self { is_for_customers: true, ..self }
     }
 
     pub fn reading_grants(self) -> Self {

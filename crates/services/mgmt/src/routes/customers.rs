@@ -43,7 +43,7 @@ async fn s3_users(app: &App, project: String) -> ApiResult<Vec<UserInfo>> {
 
 /// Lists the S3 users of a project, with their keys, buckets and usage.
 #[utoipa::path(get, path = "/projects/{name}/s3-users", tag = "security", params(("name" = String, Path), PageQuery),
-    responses((status = 200, body = Page<UserInfo>)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Page<UserInfo>)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn list_project_s3_users(
     Viewer(caller): Viewer,
     app: App,
@@ -57,7 +57,7 @@ async fn list_project_s3_users(
 /// Gives an S3 user of a project a second key pair. The secret key is not shown again.
 #[utoipa::path(post, path = "/projects/{name}/s3-users/{user}/keys", tag = "security",
     params(("name" = String, Path), ("user" = String, Path)), responses((status = 201, body = Credentials)),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().deed("create", "a key of S3 user $2")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.for_customers().deed("create", "a key of S3 user $2")))))]
 async fn create_project_s3_key(
     Operator(caller): Operator,
     app: App,
@@ -73,7 +73,7 @@ async fn create_project_s3_key(
 /// Revokes a key pair of an S3 user of a project.
 #[utoipa::path(delete, path = "/projects/{name}/s3-keys/{access_key}", tag = "security",
     params(("name" = String, Path), ("access_key" = String, Path)), responses((status = 204)),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().deed("revoke", "S3 key $2")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.for_customers().deed("revoke", "S3 key $2")))))]
 async fn revoke_project_s3_key(
     Operator(caller): Operator,
     app: App,
@@ -89,7 +89,7 @@ async fn revoke_project_s3_key(
 
 /// Lists the backups of a project on all targets, newest first.
 #[utoipa::path(get, path = "/projects/{name}/backups", tag = "security", params(("name" = String, Path), PageQuery),
-    responses((status = 200, body = Page<OwnedBackup>)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Page<OwnedBackup>)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn list_project_backups(
     Viewer(caller): Viewer,
     app: App,
@@ -111,7 +111,7 @@ async fn list_project_backups(
 
 /// Lists the latest restores that a project has asked for, newest first.
 #[utoipa::path(get, path = "/projects/{name}/restores", tag = "security", params(("name" = String, Path), PageQuery),
-    responses((status = 200, body = Page<Job>)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Page<Job>)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn list_project_restores(
     Viewer(caller): Viewer,
     app: App,
@@ -125,7 +125,7 @@ async fn list_project_restores(
 /// Restores a backup of a project into that project.
 #[utoipa::path(post, path = "/projects/{name}/restores", tag = "security", params(("name" = String, Path)),
     request_body = ProjectRestore, responses((status = 202, body = QueuedJobs)),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().records("backup name").deed("restore", "a backup of project $1")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.for_customers().records("backup name").deed("restore", "a backup of project $1")))))]
 async fn restore_project_backup(
     Operator(caller): Operator,
     app: App,

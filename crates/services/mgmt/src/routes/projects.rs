@@ -53,7 +53,7 @@ pub(super) fn check_scope(scope: &Scope, name: &str) -> ApiResult<()> {
 
 /// Lists the projects. A caller that is limited to one gets only that.
 #[utoipa::path(get, path = "/projects", tag = "security", params(PageQuery),
-    responses((status = 200, body = Page<Project>)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Page<Project>)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn list_projects(
     Viewer(caller): Viewer,
     app: App,
@@ -61,7 +61,6 @@ async fn list_projects(
 ) -> ApiResult<Json<Page<Project>>> {
     let all = app.run(async move |local| match caller.scope.project() {
         Some(name) => Ok(vec![projects::get(&local, name).await?]),
-        None if caller.scope.is_limited() => Ok(Vec::new()),
         None => projects::list(&local).await,
     });
     page.of(all.await?, |project| project.name.clone()).map(Json)
@@ -79,7 +78,7 @@ async fn create_project(_: Admin, app: App, Json(new): Json<NewProject>) -> ApiR
 
 /// Shows one project.
 #[utoipa::path(get, path = "/projects/{name}", tag = "security", params(("name" = String, Path)),
-    responses((status = 200, body = Project)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Project)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn get_project(Viewer(caller): Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<Project>> {
     check_scope(&caller.scope, &name)?;
     Ok(Json(app.run(async move |local| projects::get(&local, &name).await).await?))
@@ -87,7 +86,7 @@ async fn get_project(Viewer(caller): Viewer, app: App, Path(name): Path<String>)
 
 /// Lists what a project owns, and counts the bytes that it stores.
 #[utoipa::path(get, path = "/projects/{name}/holdings", tag = "security", params(("name" = String, Path)),
-    responses((status = 200, body = Holdings)), extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
+    responses((status = 200, body = Holdings)), extensions(("x-cairn" = json!(Rules::NONE.for_customers()))))]
 async fn get_project_holdings(Viewer(caller): Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<Holdings>> {
     check_scope(&caller.scope, &name)?;
     let _permit = super::customers::SEARCHES.acquire().await;

@@ -6,7 +6,7 @@ use super::leftovers::Transfer;
 use super::writers::Unwritten;
 use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
 use crate::jobs::activities::{self, Tracker};
-use crate::{Error, Local, inheritance, volumes};
+use crate::{Error, Local, inheritance, plans, volumes};
 use cairn_image::qcow2::{Header, Reader, Source, check_nothing_follows};
 use cairn_image::{Format, TABLE_SIZE, check_whole, detect};
 use cairn_macros::boxed;
@@ -169,7 +169,13 @@ impl Importer<'_> {
         let Import { key, change, .. } = self.request;
         let size = size.unwrap_or(STREAM_SIZE_INITIAL).next_multiple_of(BLOCK_SIZE_U64);
         let volume = inheritance::create(self.local, Some(name), size, key.as_deref(), change.clone()).await?;
-        let limits = cluster.details(&[volume]).await?.remove(0).limits;
+        let details = cluster.details(&[volume]).await?.remove(0);
+        // A customer reaches the temporary volume, so it keeps the limits of the plan.
+        let is_bound = match details.tags.get(PROJECT_TAG) {
+            Some(name) => !plans::terms(cluster, name).await?.own_settings,
+            None => false,
+        };
+        let limits = if is_bound { Default::default() } else { details.limits };
         let [iops_limit, bandwidth_limit] = [limits.iops, limits.bandwidth].map(|limit| (limit > 0).then_some(limit));
         let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
         let labels = change.tags.iter().filter(|(key, _)| !key.starts_with(cairn_wire::mds::qos::TAG_PREFIX));
@@ -186,7 +192,9 @@ impl Importer<'_> {
                 .collect();
             volumes::set(cluster, volume, VolumeChange { template: None, settings, tags }).await?;
         }
-        deferred.tags.extend(crate::qos::lift_limits(cluster, volume).await?.to_tags());
+        if !is_bound {
+            deferred.tags.extend(crate::qos::lift_limits(cluster, volume).await?.to_tags());
+        }
         Ok((volume, deferred))
     }
 

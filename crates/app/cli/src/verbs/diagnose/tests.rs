@@ -101,7 +101,12 @@ fn troubled() -> View {
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
     View {
-        projects: Vec::new(),
+        projects: vec![cairn_admin::projects::Project {
+            name: "acme".into(),
+            quota: Some(1),
+            size: 1,
+            ..Default::default()
+        }],
         audit: Audit { found: vec![(UnsafeSetting::NVME, vec!["a b".into()])], ..Audit::default() },
         repair_warning: Some("why".into()),
         stat,
