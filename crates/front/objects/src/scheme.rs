@@ -176,7 +176,7 @@ impl Catalog {
                 return Err(cairn_export::Error::from(MdsError::Refused(why.to_owned())).into());
             }
             // Gateways of release 0.5.0 would not compress. This request has the level that locks them out.
-            let this = self.clone();
+            let this = Self::new(self.handle.clone());
             let check = async move |local: Local| {
                 local.cluster.ask(ask::layers::stripes::Compressed { volume: None }).await?;
                 this.protection(&local).await
