@@ -60,7 +60,7 @@ fn large_files_of_an_encoded_directory_are_sealed_and_return_to_replicas() {
     let shown = done(&cluster, "get-attr old");
     assert!(!shown.contains("encoding") && shown.contains("compression=zstd"), "{shown}");
     poll("the text takes an eighth", HANGS, || {
-        let compressed = cluster.json(&["space"]).ok()?["compressed"].clone();
+        let compressed = cluster.json(&["space"])?["compressed"].clone();
         (compressed["before_bytes"].as_u64()? >= compressed["after_bytes"].as_u64()? + 7 * MIB as u64 / 4).then_some(())
     });
     assert!(fs::read(other.dir.join("text")).expect("read") == vec![b'a'; 2 * MIB]);
