@@ -50,6 +50,11 @@ pub(crate) fn locate(client: &Client) -> Result<Destination<'_>, MdsError> {
     Ok(Destination { client, bucket: Bucket::new(service, style, name.to_owned(), region).map_err(|_| invalid())? })
 }
 
+/// A URL would resolve them, and name another object or another bucket.
+fn has_dot_segment(key: &str) -> bool {
+    key.split('/').any(|segment| segment == "." || segment == "..")
+}
+
 fn with_digest(mut headers: Headers, md5: Option<[u8; 16]>) -> Headers {
     headers.extend(md5.map(|md5| ("content-md5".to_owned(), base64_simd::STANDARD.encode_to_string(md5))));
     headers
@@ -88,8 +93,7 @@ impl Destination<'_> {
         headers: &Headers,
         body: Body,
     ) -> Result<Response<String>, Failure> {
-        // A URL would resolve them, and name another object or another bucket.
-        if key.split('/').any(|segment| segment == "." || segment == "..") {
+        if has_dot_segment(key) {
             return Err(Failure::Refused("a key with `.` or `..` between slashes cannot be sent".to_owned()));
         }
         let endpoint = &self.client.endpoint;
@@ -137,6 +141,10 @@ impl Destination<'_> {
 
     /// `source` is the id of the bucket that is replicated.
     pub async fn look(&self, key: &str, source: u64) -> Result<Remote, Failure> {
+        // It was never sent, so its deletion must end the refusal.
+        if has_dot_segment(key) {
+            return Ok(Remote::Missing);
+        }
         let response = match self.exchange(Method::Head, key, &[], &Headers::new(), Body::None).await {
             // It changes nothing, however late it arrives.
             Err(Failure::Unanswered(why)) => return Err(Failure::Outage(why)),
@@ -148,8 +156,19 @@ impl Destination<'_> {
                 Ok(stamp.filter(|it| it.bucket == source).map_or(Remote::Foreign, |it| Remote::Replica(it.sequence)))
             }
             StatusCode::NOT_FOUND => Ok(Remote::Missing),
+            // The service allows no such key, or the object has a customer key. Neither is a replica.
+            StatusCode::BAD_REQUEST if self.is_up().await => Ok(Remote::Foreign),
             // The answer has no document. That of the next request says what is wrong.
             StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => Ok(Remote::Hidden),
+            status => Err(failure(status, "")),
+        }
+    }
+
+    /// MinIO would store `/a` as `a`, over the replica of another object. It is known by its refusal of the key `/`.
+    pub async fn check_leading_slash(&self) -> Result<(), Failure> {
+        match self.exchange(Method::Head, "/", &[], &Headers::new(), Body::None).await?.status() {
+            StatusCode::OK | StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => Ok(()),
+            StatusCode::BAD_REQUEST => Err(Failure::Refused("the destination drops a leading slash".to_owned())),
             status => Err(failure(status, "")),
         }
     }

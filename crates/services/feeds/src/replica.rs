@@ -136,6 +136,9 @@ impl Replicator<'_> {
     }
 
     async fn send(&self, key: &str, found: &Found) -> Result<(), Failure> {
+        if key.starts_with('/') {
+            self.destination.check_leading_slash().await?;
+        }
         let object = &found.object;
         let cipher = self.cipher(object).await?;
         let headers = headers_of(self.bucket.id, key, object, cipher.is_some())?;

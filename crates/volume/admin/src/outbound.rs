@@ -2,14 +2,15 @@
 
 mod forwarding;
 pub mod kubernetes;
+mod resolver;
 mod tls;
 
 use forwarding::ForwardingConnector;
+use resolver::CachingResolver;
 use std::sync::Arc;
 use ureq::config::ConfigBuilder;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use ureq::typestate::AgentScope;
-use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{ConnectProxyConnector, Connector, DefaultConnector, TcpConnector};
 
 /// The certificates in `pem`; `None` if it has none, or holds anything else.
@@ -53,11 +54,11 @@ pub fn agent(
         return ureq::Agent::with_parts(
             config,
             ForwardingConnector(DefaultConnector::default()),
-            DefaultResolver::default(),
+            CachingResolver::default(),
         );
     };
     let connector = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default()).chain(tls);
-    ureq::Agent::with_parts(config, ForwardingConnector(connector), DefaultResolver::default())
+    ureq::Agent::with_parts(config, ForwardingConnector(connector), CachingResolver::default())
 }
 
 fn config(host: &str, roots: Option<&[Certificate<'static>]>) -> ConfigBuilder<AgentScope> {
