@@ -184,6 +184,7 @@ fn make(
     recovery.follow_records();
     recovery.settle_sizes()?;
     recovery.finish();
+    recovery.raise_for_compression();
     let Recovery { meta, mut report, .. } = recovery;
     report.problems.cold_sort();
     Ok((meta.into_kv(), report))

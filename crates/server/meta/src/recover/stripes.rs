@@ -2,12 +2,13 @@
 //! Rules: `docs/design/erasure-coding.md`, "Recovery".
 
 use super::{Claims, FoundHeader, Place, Problem, Recovery};
-use crate::layers;
+use crate::level::raise_and_migrate;
 use crate::placement::TIER_MAX;
 use crate::storage::keys;
 use crate::storage::versioned::{DataRole, Sealed, StripeGroup, decode_row};
 use crate::stripes::{GroupId, compression, group_id};
 use crate::volume::chunks;
+use crate::{layers, since};
 use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
 use cairn_wire::layer_header::StripeHeader;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX};
@@ -176,6 +177,18 @@ impl Recovery<'_> {
                 }
                 self.meta.layers().change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
             }
+        }
+    }
+
+    /// Runs last. A compressed layer proves that the cluster had its level. Below that, processes that cannot read the
+    /// layer could join, and no sealing job could commit another.
+    pub(super) fn raise_for_compression(&mut self) {
+        if self.stripes.plain_blocks.is_empty() {
+            return;
+        }
+        while self.meta.level() < since::COMPRESSION {
+            let next = self.meta.level().next();
+            raise_and_migrate(&mut self.meta.tx, &self.meta.sessions, next).expect("it is the next level");
         }
     }
 }

@@ -4,6 +4,7 @@ mod audit_log;
 mod backlog;
 mod bugs;
 mod colocation;
+mod compression;
 mod directory_quotas;
 mod directory_snapshots;
 mod health_events;
