@@ -50,6 +50,7 @@ const COMMANDS: &[(&str, &str)] = &[
 
 /// The fixed parts of the replies to session calls: as release 0.3.0 has them, and as 0.1.0 does.
 const FRAGMENTS: &[(&str, &str)] = &[
+    ("one of replicas, encoding, compression, failure-domain", "one of replicas, failure-domain"),
     (
         " have no free space for more metadata; free some space on them, or delete files or volumes",
         " have no room for more metadata; make room on them, or delete files or volumes",
