@@ -13,9 +13,10 @@ use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::projects::PROJECT_TAG;
-use cairn_wire::mds::{MdsError, VolumeInfo};
+use cairn_wire::mds::{MdsError, VolumeInfo, ask};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -151,6 +152,9 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
     if let Some(left) = find(local, name).await? {
         return Ok(left.volume);
     }
+    let root = local.client.ask(ask::AttributesGet { inode: InodeId::ROOT }).await?;
+    let root_has = |attribute: &str| root.iter().any(|(key, _)| key == attribute);
+    let mut inherits_compression = root_has(COMPRESSION);
     let mut wanted = stored.qos.placement();
     let mut change = VolumeChange { settings: placement(stored)?, ..VolumeChange::default() };
     if let Some(template) = &stored.template {
@@ -163,11 +167,17 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
                 if !found.qos.placement().is_empty() && wanted.get(qos::FAST_TIER).is_none() {
                     wanted.set(qos::FAST_TIER, 0);
                 }
+                inherits_compression |= found.qos.compression().is_some();
                 change.template = Some(found.name);
             }
         }
     }
-    change.tags = wanted.to_tags();
+    // Asking for both would be refused, and the data matters more than its size.
+    let is_encrypted = stored.encryption_key.is_some() || root_has("encryption");
+    let is_compressed = wanted.take_compression().is_some_and(Compression::is_on) && !is_encrypted;
+    // A cluster that is not finalized refuses the setting, even as `none`.
+    let compression = (is_compressed || inherits_compression).then_some(Compression::when(is_compressed));
+    change.tags = wanted.with_compression(compression).to_tags();
     Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)
 }
 
