@@ -1,6 +1,7 @@
 //! The settings that a new volume inherits from the root directory, and notes about those that it does not inherit.
 
-use crate::placement::value;
+use crate::placement::{Layout, Placement, value};
+use crate::protection::Protection;
 use crate::qos::{Compression, Qos};
 use crate::{Error, Local, Result, keys, plans, templates, volumes};
 use cairn_export::Cluster;
@@ -60,11 +61,12 @@ pub async fn create(
             Some(name) => templates::get(&local.cluster, name).await.map(|it| (it.settings, it.qos))?,
             None => Default::default(),
         };
-        let Settings { redundancy, encoding, .. } = change.settings.or(settings);
-        if redundancy.is_none() && encoding.is_none() {
+        let settings = change.settings.or(settings);
+        if settings.redundancy.is_none() && settings.encoding.is_none() {
             change.settings.encoding = root.encoding;
         }
-        if key.is_none() && Qos::of_change(&change.tags)?.or(qos).compression().is_none() {
+        let is_open = key.is_none() && Qos::of_change(&change.tags)?.or(qos).compression().is_none();
+        if is_open && root.compression.is_some() && has_domains(local, &settings).await? {
             change.tags.extend(Qos::default().with_compression(root.compression).to_tags());
         }
     }
@@ -73,6 +75,13 @@ pub async fn create(
         keys::confirm_use(local, key).await?;
     }
     Ok(volume)
+}
+
+/// Compression needs a failure domain for each replica, and a default must not keep a volume from being created.
+async fn has_domains(local: &Local, settings: &Settings) -> Result<bool> {
+    let placement = Placement::of_inode(&local.client, InodeId::ROOT).await?.with(settings);
+    let replicas = Protection::of_inode(&local.client, InodeId::ROOT).await?.with(settings).redundancy.replicas();
+    Ok(Layout::fetch(&local.client).await?.require(placement, "compression", replicas.into()).is_ok())
 }
 
 /// For a volume that [`create`] did not make, notes on the attributes of the root directory that it lacks.

@@ -10,7 +10,7 @@ use cairn_wire::mds::projects::{ProjectReply, ProjectRequest};
 use cairn_wire::mds::quotas::QuotaReply;
 use cairn_wire::mds::services::{Change, ServiceReply};
 use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
-use cairn_wire::mds::stripes::StripeReply;
+use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 
 /// A reply must be public, or empty. This does not use the rules of the servers.
@@ -41,6 +41,9 @@ pub(super) fn is_harmless(request: &MdsRequest, reply: &MdsReply) -> bool {
         MdsReply::Volumes { volumes, .. } => volumes.is_empty(),
         MdsReply::Following(following) => *following == Default::default(),
         Layer(LayerReply::Map(None)) | Stripe(StripeReply::Group(None) | StripeReply::Counts(_)) => true,
+        Stripe(StripeReply::Compressed(_)) => {
+            *request == MdsRequest::Stripe(StripeRequest::Compressed { volume: None })
+        }
         Layer(LayerReply::Snapshots(snapshots, _)) => snapshots.is_empty(),
         Catalog(CatalogReply::Templates(templates)) => templates.is_empty(),
         Catalog(CatalogReply::TemplateQos(templates)) => templates.is_empty(),

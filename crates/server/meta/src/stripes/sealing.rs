@@ -42,7 +42,7 @@ impl StripeHandler<'_> {
     ) -> Result<(), MdsError> {
         let before = inode.policy.form(layers::extras(self.tx, volume).encoding);
         let after = policy.form(extras.encoding);
-        let has_data = (inode.chunks > 0 || extras.head.is_some()) && !files::is_small_file(self.tx, volume);
+        let has_data = inode.chunks > 0 || extras.head.is_some();
         if before != after {
             check_form(self.tx, &self.fleet, after, inode.size)?;
         }
@@ -56,7 +56,7 @@ impl StripeHandler<'_> {
         }
         self.layers().change_extras(volume, |old| *old = extras);
         self.packs().follow_class(InodeId(volume.0));
-        if before != after && has_data {
+        if before != after && has_data && !files::is_small_file(self.tx, volume) {
             self.queue_seal(volume, if after.is_some() { SealEffort::Full } else { SealEffort::Frozen }, true);
         }
         Ok(())
