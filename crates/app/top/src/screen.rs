@@ -142,7 +142,7 @@ fn title(status: &Status) -> Line<'static> {
     let health = health_word(&status.stat);
     let color = match health {
         "healthy" => Color::Green,
-        "failed" => Color::Red,
+        "blocked" | "failed" => Color::Red,
         _ => Color::Yellow,
     };
     let leader = status.stat.leader.map(|leader| format!("Connected to {leader}   ")).unwrap_or_default();

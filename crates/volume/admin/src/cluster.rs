@@ -215,15 +215,26 @@ pub fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     }
 }
 
+/// All results of [`health_word`].
+pub const HEALTH_WORDS: [&str; 5] = ["healthy", "degraded", "blocked", "failed", "unknown"];
+
 /// The name of the cluster's health. A cluster without chunk servers cannot store data, so it is not healthy.
 pub fn health_word(stat: &ClusterStat) -> &'static str {
+    let is_io_waiting = stat.chunks.blocked + stat.chunks.offline > 0;
     match stat.health {
+        ClusterHealth::Healthy | ClusterHealth::Degraded if is_io_waiting => "blocked",
         ClusterHealth::Healthy if stat.cs.iter().all(|cs| cs.state == CsState::Dropped) => "degraded",
         ClusterHealth::Healthy => "healthy",
         ClusterHealth::Degraded => "degraded",
         ClusterHealth::Failed => "failed",
         ClusterHealth::Unknown => "unknown",
     }
+}
+
+/// The raw bytes that are free on the chunk servers that serve.
+pub fn free_bytes(stat: &ClusterStat) -> u64 {
+    let serving = stat.cs.iter().filter(|cs| cs.state.serves());
+    serving.map(|cs| cs.stats.capacity.saturating_sub(cs.stats.used)).fold(0, u64::saturating_add)
 }
 
 /// Each state of chunks with its count and its verdict: `OK`, `WARN` or `ERR`.

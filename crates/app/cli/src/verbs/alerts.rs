@@ -6,6 +6,7 @@ use super::placement::{self, Layout, Placement};
 use crate::units::format_seconds;
 use anyhow::Result;
 use cairn_admin::Local;
+use cairn_admin::health::{self, VolumeHealth};
 use cairn_admin::risks::{self, AbsentReplicas};
 use cairn_admin::space::{self, SpaceReport};
 use cairn_alerts::{Timeline, newest_events};
@@ -20,6 +21,7 @@ const EVENTS_OTHERWISE: u64 = 256;
 /// Volumes whose placement is checked, and how many of them are named.
 const VOLUMES_CHECKED_MAX: u32 = 1000;
 const VOLUMES_NAMED_MAX: usize = 3;
+const SURVEY_TIME_MAX: Duration = Duration::from_secs(1);
 /// From this fill on, `stat` says what holds the space.
 const FILLING_PERCENT: u64 = 80;
 
@@ -39,6 +41,8 @@ pub struct Details {
     pub space: Option<SpaceReport>,
     /// Chunks that have several replicas in one failure domain.
     colocated_chunks: u64,
+    /// The health of each volume, unless all are healthy.
+    pub volumes: Vec<(String, VolumeHealth)>,
 }
 
 impl Details {
@@ -74,6 +78,7 @@ impl Details {
             shortfalls: if has_chunk_servers(stat) { shortfalls(client, &layout, root).await? } else { Vec::new() },
             missing_agent: super::job::missing_agent(&local.cluster, stat).await?,
             repair_warning,
+            volumes: health::of_all(&local, stat, SURVEY_TIME_MAX).await?,
             colocated_chunks: risks::status(client).await?.colocated_chunks,
             space: if is_short { Some(space::report(&local, space::BRIEF).await?) } else { None },
         })

@@ -1,12 +1,13 @@
 //! `cairn stat`: health, space, servers and clients, once.
 
 use super::alerts::Details;
-use super::cluster::{cs_json, health_word, mds_condition, mds_label, mds_word, state_word};
+use super::cluster::{cs_json, mds_condition, mds_label, mds_word, state_word};
 use crate::context::Context;
 use crate::quote::escape;
 use crate::report::Report;
 use anyhow::Result;
-use cairn_admin::cluster::chunk_states;
+use cairn_admin::cluster::{chunk_states, free_bytes};
+use cairn_admin::health::{Verdict, VolumeAtRisk};
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_service::Handle;
@@ -74,16 +75,15 @@ fn print_figures(status: &Status) {
 }
 
 fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, details: &Details) {
-    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(stat));
-    if let Some(reason) = &stat.brake {
-        println!("Automatic repair is suspended: {}", escape(reason));
-    }
-    details.alerts(stat).iter().for_each(|line| println!("{}", escape(line)));
+    let verdict = Verdict::new(stat, &details.volumes);
+    println!("Cluster {} ({}): {}", stat.name, stat.cluster, verdict.state);
+    let suspension = stat.brake.iter().map(|reason| format!("Automatic repair is suspended: {reason}"));
+    let alerts = suspension.chain(details.alerts(stat)).collect();
+    health_lines(&verdict, alerts).iter().for_each(|line| println!("{}", escape(line)));
     summary::smart_warning(drives).iter().for_each(|line| println!("{}; see `cairn drive list`", escape(line)));
-    let free = stat.capacity.saturating_sub(stat.used);
     let total = format_size(stat.capacity);
     let used = format_size(stat.used);
-    let free = format_size(free);
+    let free = format_size(free_bytes(stat));
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
     allocatable.iter().for_each(|space| println!("{}", summary::allocatable(space)));
     if let Some(line) = full_line(stat) {
@@ -105,6 +105,25 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
             summary::repair_and_sync(figures).join("\n")
         );
     }
+}
+
+/// The reason, unless one of `alerts` says it in more detail, then those, the volumes at risk and the next step.
+fn health_lines(verdict: &Verdict, alerts: Vec<String>) -> Vec<String> {
+    let reason = verdict.reason.clone().filter(|reason| !alerts.iter().any(|line| line.starts_with(reason.as_str())));
+    let mut lines: Vec<String> = reason.into_iter().chain(alerts).collect();
+    let describe = |volume: &VolumeAtRisk| format!("{} ({})", volume.name, volume.health.name());
+    let mut volumes: Vec<String> = verdict.volumes_at_risk.iter().map(describe).collect();
+    if verdict.volumes_at_risk_count > volumes.len() {
+        volumes.push(format!("{} more", verdict.volumes_at_risk_count - volumes.len()));
+    }
+    if verdict.volumes_unexamined_count > 0 {
+        volumes.push(format!("{} not examined", verdict.volumes_unexamined_count));
+    }
+    if !volumes.is_empty() {
+        lines.push(format!("Volumes at risk: {}", volumes.join(", ")));
+    }
+    lines.extend(verdict.next_step.iter().map(|step| format!("Next step: {}; run `{}`", step.text, step.command)));
+    lines
 }
 
 fn print_members(stat: &ClusterStat) {
@@ -271,14 +290,17 @@ fn stat_json(status: &Status, details: &Details) -> Value {
     let verdicts: serde_json::Map<_, _> =
         states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
 
+    let health = Verdict::new(stat, &details.volumes);
     let mut value = json!({
-        "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
+        "name": stat.name, "id": stat.cluster.to_string(), "health": health.state,
         "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
         "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
         "chunks": counts, "chunk_verdicts": verdicts,
         "mds": metadata_servers(status), "cs": chunk_servers(status, details), "clients": clients(status),
     });
     let disks = figures.all_disks();
+    value["health_details"] = json!(health);
+    value["free"] = json!(free_bytes(stat));
     value["space"] = json!(details.space);
     value["allocatable"] = json!(allocatable.map(|it| it.free));
     value["allocatable_capacity"] = json!(allocatable.map(|it| it.capacity));
@@ -309,7 +331,67 @@ fn room_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
 mod tests {
     use super::*;
     use crate::verbs::fixtures::{cluster, cs};
+    use cairn_admin::cluster::health_word;
+    use cairn_admin::health::VolumeHealth;
     use cairn_types::HostId;
+    use cairn_wire::mds::ClusterHealth;
+
+    fn two_servers() -> ClusterStat {
+        let mut servers = vec![cs(1025, "127.0.0.1", HostId([1; 16])), cs(1026, "127.0.0.1", HostId([2; 16]))];
+        for server in &mut servers {
+            server.location.host_name = "a".to_owned();
+            server.stats.capacity = 1000;
+            server.stats.used = 100;
+        }
+        cluster(Vec::new(), servers)
+    }
+
+    #[test]
+    fn the_health_follows_an_outage_from_its_start_to_its_repair() {
+        let mut stat = two_servers();
+        let shown = |stat: &ClusterStat| {
+            let verdict = Verdict::new(stat, &[]);
+            format!("{}: {}", verdict.state, health_lines(&verdict, Vec::new()).join(". "))
+        };
+        let bring_back = "Next step: Bring CS#1026 on a back; run `cairn explain 1026`";
+        stat.health = ClusterHealth::Degraded;
+        stat.cs[1].state = CsState::Inactive;
+        assert_eq!(shown(&stat), format!("degraded: CS#1026 on a is down. {bring_back}"));
+        stat.chunks.blocked = 2;
+        assert_eq!(shown(&stat), format!("blocked: Writes are waiting on 2 chunks. {bring_back}"));
+        stat.chunks.blocked = 0;
+        stat.chunks.offline = 1;
+        assert_eq!(shown(&stat), format!("blocked: Reads and writes are waiting on 1 chunk. {bring_back}"));
+        stat.cs[1].state = CsState::Active;
+        stat.chunks.offline = 0;
+        stat.chunks.degraded = 2;
+        stat.chunks.replicating = 1;
+        let repair = "degraded: Redundancy is reduced for 2 chunks. Next step: Wait for the repair; run `cairn stat`";
+        assert_eq!(shown(&stat), repair);
+        assert_eq!(shown(&two_servers()), "healthy: ");
+    }
+
+    #[test]
+    fn the_worst_volumes_are_named_first_and_the_reason_is_said_once() {
+        let mut stat = two_servers();
+        stat.chunks.blocked = 1;
+        let mut volumes: Vec<_> = (0..11).map(|index| (format!("d{index:02}"), VolumeHealth::Degraded)).collect();
+        let others = [("a", VolumeHealth::Healthy), ("b", VolumeHealth::Unknown), ("z", VolumeHealth::Blocked)];
+        volumes.extend(others.map(|(name, health)| (name.to_owned(), health)));
+        let alert = "Writes are waiting on 1 chunk: fewer replicas than the minimum";
+        let lines = health_lines(&Verdict::new(&stat, &volumes), vec![alert.to_owned()]);
+        assert_eq!((lines.len(), lines[0].as_str()), (3, alert));
+        assert!(lines[1].starts_with("Volumes at risk: z (blocked), d00 (degraded), "), "{lines:?}");
+        assert!(lines[1].ends_with("d08 (degraded), 2 more, 1 not examined"), "{lines:?}");
+    }
+
+    #[test]
+    fn a_dead_disk_has_no_free_space() {
+        let mut stat = two_servers();
+        assert_eq!(free_bytes(&stat), 1800);
+        stat.cs[0].state = CsState::Offline;
+        assert_eq!(free_bytes(&stat), 900);
+    }
 
     #[test]
     fn a_scrub_that_cannot_end_within_its_period_is_named() {

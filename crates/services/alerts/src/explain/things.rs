@@ -5,7 +5,8 @@ use crate::alert::typable;
 use crate::finding::count;
 use crate::rules::network;
 use crate::{Alert, ChannelInfo, Finding, Subject, View};
-use cairn_admin::cluster::{health_word, mds_label, state_word};
+use cairn_admin::cluster::{mds_label, state_word};
+use cairn_admin::health::Verdict;
 use cairn_types::format_size;
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::{CsInfo, CsState};
@@ -18,7 +19,11 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
     found.extend(network_findings(subject, view, &found));
     let verdict = if found.is_empty() { " Nothing needs attention." } else { "" };
     let (summary, extra) = match subject {
-        Subject::Cluster => (format!("Cluster {} is {}.{verdict}", stat.name, health_word(stat)), None),
+        Subject::Cluster => {
+            let Verdict { state, reason, .. } = Verdict::new(stat, &[]);
+            let why = reason.filter(|_| found.is_empty()).map_or(verdict.to_owned(), |reason| format!(" {reason}."));
+            (format!("Cluster {} is {state}.{why}", stat.name), None)
+        }
         Subject::ChunkServer(id) => {
             let cs = stat.cs.iter().find(|cs| cs.cs == *id)?;
             let used = format_size(cs.stats.used);

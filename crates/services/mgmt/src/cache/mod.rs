@@ -13,8 +13,8 @@ pub(crate) use follower::follow;
 pub use volumes::{CachedVolume, Volumes};
 
 use crate::http::problem::{ApiResult, Problem};
-use cairn_admin::health::{VolumeHealth, is_empty, is_flawless};
-use cairn_admin::volumes::Volume;
+use cairn_admin::health::{Verdict, VolumeHealth, is_empty, is_flawless};
+use cairn_admin::volumes::{Volume, is_listed};
 use cairn_macros::boxed;
 use cairn_service::{Handle, Local, Subscription};
 use cairn_telemetry::Allocatable;
@@ -114,6 +114,29 @@ impl Cache {
     /// Sets the health of each volume, to the last one known if examining it takes too long.
     pub(crate) async fn fill_health(&self, volumes: &mut [Volume]) {
         let suspects: Vec<VolumeId> = volumes.iter().filter(|it| !is_empty(it)).map(|it| VolumeId(it.id)).collect();
+        let all_healthy = self.examine(suspects).await;
+        for volume in volumes {
+            let is_healthy = all_healthy || is_empty(volume);
+            volume.health = Some(if is_healthy { VolumeHealth::Healthy } else { self.health.get(VolumeId(volume.id)) });
+        }
+    }
+
+    /// The health of the cluster, with the last known health of its volumes.
+    pub(crate) async fn verdict(&self) -> ApiResult<Verdict> {
+        let stat = self.stat().await?;
+        if is_flawless(&stat) {
+            return Ok(Verdict::new(&stat, &[]));
+        }
+        let listed: Vec<_> = self.volumes().iter().filter(|it| is_listed(&it.info)).cloned().collect();
+        if self.examine(listed.iter().map(|it| it.info.volume).collect()).await {
+            return Ok(Verdict::new(&stat, &[]));
+        }
+        let volumes: Vec<_> = listed.iter().map(|it| (it.info.name.clone(), self.health.get(it.info.volume))).collect();
+        Ok(Verdict::new(&stat, &volumes))
+    }
+
+    /// Refreshes the health of these volumes, for a limited time. Returns true if all are known to be healthy.
+    async fn examine(&self, suspects: Vec<VolumeId>) -> bool {
         let has_suspects = !suspects.is_empty();
         let examine = async {
             let Ok(stat) = self.stat().await else { return false };
@@ -125,11 +148,7 @@ impl Cache {
             }
             is_flawless
         };
-        let all_healthy = !has_suspects || tokio::time::timeout(HEALTH_WAIT_MAX, examine).await.unwrap_or(false);
-        for volume in volumes {
-            let is_healthy = all_healthy || is_empty(volume);
-            volume.health = Some(if is_healthy { VolumeHealth::Healthy } else { self.health.get(VolumeId(volume.id)) });
-        }
+        !has_suspects || tokio::time::timeout(HEALTH_WAIT_MAX, examine).await.unwrap_or(false)
     }
 
     /// Records a write through this instance. The command at `position` must be one that the feed reports.

@@ -2,6 +2,7 @@
 
 use crate::prelude::*;
 use cairn_admin::cluster::{self, Client, Host, MetadataServer};
+use cairn_admin::health::Verdict;
 use cairn_hosts::disk_tasks::{self, HostSteps, NewMetadataServer};
 use cairn_types::{ClientId, MdsId};
 use cairn_wire::mds::CsState;
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(get_cluster = Nothing))
+        .routes(routes!(get_cluster_health = Nothing))
         .routes(routes!(list_hosts = Nothing))
         .routes(routes!(add_metadata_server = Nothing, list_metadata_servers = Nothing))
         .routes(routes!(remove_metadata_server = Nothing))
@@ -22,7 +24,7 @@ pub fn routes() -> OpenApiRouter<App> {
 struct Cluster {
     name: String,
     id: String,
-    /// `healthy`, `degraded`, `failed` or `unknown`.
+    /// `healthy`, `degraded`, `blocked`, `failed` or `unknown`.
     health: &'static str,
     /// Why automatic repair is suspended, if it is.
     copying_waits: Option<String>,
@@ -30,6 +32,9 @@ struct Cluster {
     capacity: u64,
     /// Raw bytes in use.
     used: u64,
+    /// Raw bytes that are free on the chunk servers that are up.
+    #[schema(required = false)]
+    free: u64,
     /// Bytes that users can still write with the default replicas and failure domain.
     allocatable: u64,
     /// The same for an empty cluster.
@@ -96,6 +101,7 @@ async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
         copying_waits: stat.brake.clone(),
         capacity: stat.capacity,
         used: stat.used,
+        free: cluster::free_bytes(&stat),
         stripes: space.stripes.into(),
         allocatable: space.free,
         allocatable_capacity: space.capacity,
@@ -107,6 +113,12 @@ async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
         chunks: chunks.map(|(name, count)| (name.to_owned(), count)).collect(),
         chunk_verdicts: states.iter().map(|(name, _, verdict)| (name.to_string(), verdict.to_string())).collect(),
     }))
+}
+
+/// Shows the health of the cluster with its reason, the volumes at risk and the next step.
+#[utoipa::path(get, path = "/cluster/health", tag = "cluster", responses((status = 200, body = Verdict)))]
+async fn get_cluster_health(_: Viewer, app: App) -> ApiResult<Json<Verdict>> {
+    app.cache.verdict().await.map(Json)
 }
 
 /// Lists the hosts that have chunk servers, by name.

@@ -3,7 +3,7 @@
 mod family;
 
 use crate::{Allocatable, Item, Snapshot};
-use cairn_admin::cluster::{health_word, state_word};
+use cairn_admin::cluster::{HEALTH_WORDS, health_word, state_word};
 use cairn_metrics::{Counter, Kind, Totals};
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo, MdsLag, VolumeInfo};
@@ -203,7 +203,7 @@ impl Page<'_> {
         let family = out.gauge("cluster_info", &["name", "id"], "Always 1; names the cluster.");
         stat.iter().for_each(|stat| family.set(vec![stat.name.clone(), stat.cluster.to_string()], 1.0));
         let family = out.gauge("cluster_health", &["state"], "1 for the present state, 0 for the others.");
-        for word in ["healthy", "degraded", "failed", "unknown"] {
+        for word in HEALTH_WORDS {
             stat.iter().for_each(|stat| family.set(vec![word.to_owned()], flag(health_word(stat) == word)));
         }
         let family = out.gauge("cluster_chunks", &["state"], "Chunks, each under its most serious state.");

@@ -1,15 +1,17 @@
-//! The health of block volumes, and the chunk servers that hold them.
+//! The health of the cluster and of its block volumes, and the chunk servers that hold them.
 //!
 //! The metadata servers count chunks by state only for the whole cluster. While those counts show no fault, every
 //! volume is healthy and nothing is read. Otherwise a [`Survey`] reads the chunk maps of the volumes in question.
 
 mod census;
 mod survey;
+mod verdict;
 
 pub use census::{Census, DiskShare};
 pub use survey::Survey;
+pub use verdict::{NextStep, Verdict, VolumeAtRisk};
 
-use crate::volumes::Volume;
+use crate::volumes::{self, Volume};
 use crate::{Local, Result, cluster};
 use cairn_macros::boxed;
 use cairn_types::{Duration, VolumeId};
@@ -64,15 +66,34 @@ pub fn is_empty(volume: &Volume) -> bool {
     volume.chunks == 0 && volume.parent.is_none()
 }
 
+/// The name and the health of each listed volume, for a [`Verdict`]. It is empty while all are healthy.
+#[boxed]
+pub async fn of_all(local: &Local, stat: &ClusterStat, limit: Duration) -> Result<Vec<(String, VolumeHealth)>> {
+    if is_flawless(stat) {
+        return Ok(Vec::new());
+    }
+    let mut infos = volumes::infos(&local.cluster).await?;
+    infos.retain(volumes::is_listed);
+    let found = survey(local, stat, infos.iter().map(|info| info.volume).collect(), limit).await;
+    let health_of = |volume: VolumeId| found.get(&volume.0).copied().unwrap_or(VolumeHealth::Unknown);
+    Ok(infos.into_iter().map(|info| (info.name, health_of(info.volume))).collect())
+}
+
+/// The health of those of `ids` that are examined within `limit`.
+async fn survey(local: &Local, stat: &ClusterStat, ids: Vec<VolumeId>, limit: Duration) -> BTreeMap<u64, VolumeHealth> {
+    let mut found = BTreeMap::new();
+    let report = |volume: VolumeId, health| found.extend([(volume.0, health)]);
+    local.cluster.within(limit, Survey::new(local, stat).report_health(ids, report)).await;
+    found
+}
+
 /// Sets the health of each volume. It is unknown for those that are not examined within `limit`.
 #[boxed]
 pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Result<()> {
     let stat = cluster::stat(&local.client).await?;
-    let mut found = BTreeMap::new();
     let is_suspect = |volume: &Volume| !is_flawless(&stat) && !is_empty(volume);
     let suspects = volumes.iter().filter(|volume| is_suspect(volume)).map(|volume| VolumeId(volume.id)).collect();
-    let report = |volume: VolumeId, health| found.extend([(volume.0, health)]);
-    local.cluster.within(limit, Survey::new(local, &stat).report_health(suspects, report)).await;
+    let found = survey(local, &stat, suspects, limit).await;
     for volume in volumes {
         let default = if is_suspect(volume) { VolumeHealth::Unknown } else { VolumeHealth::Healthy };
         volume.health = Some(found.get(&volume.id).copied().unwrap_or(default));

@@ -1,0 +1,129 @@
+//! The one health of a cluster, with its reason. It has no memory, so it ends with its cause, unlike an alert.
+
+use super::VolumeHealth;
+use crate::cluster::{health_word, mds_label};
+use cairn_stdx::ColdSort;
+use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
+use serde::Serialize;
+use std::cmp::Reverse;
+use utoipa::ToSchema;
+
+const VOLUMES_NAMED_MAX: usize = 10;
+
+/// The health of the cluster.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = ClusterHealth)]
+pub struct Verdict {
+    /// `healthy`, `degraded`, `blocked`, `failed` or `unknown`.
+    pub state: &'static str,
+    /// The most serious cause; null for a healthy cluster.
+    pub reason: Option<String>,
+    /// What to do about it.
+    pub next_step: Option<NextStep>,
+    /// The ten volumes that are worst off.
+    pub volumes_at_risk: Vec<VolumeAtRisk>,
+    /// The number of all volumes at risk.
+    pub volumes_at_risk_count: usize,
+    /// The number of volumes that could not be examined in time.
+    pub volumes_unexamined_count: usize,
+}
+
+/// What an operator should do first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct NextStep {
+    /// The step, for people.
+    pub text: String,
+    /// The command that starts it.
+    pub command: String,
+    /// The id of the chunk server that it is about.
+    pub server: Option<u32>,
+}
+
+/// A volume that lacks replicas or data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct VolumeAtRisk {
+    /// Its name.
+    pub name: String,
+    /// The state of its worst chunk.
+    pub health: VolumeHealth,
+}
+
+impl Verdict {
+    /// `volumes` has the name and the health of each volume, and may leave out the healthy ones.
+    pub fn new(stat: &ClusterStat, volumes: &[(String, VolumeHealth)]) -> Self {
+        let state = health_word(stat);
+        let is_healthy = state == "healthy";
+        let mut at_risk = Vec::from_iter(volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded));
+        at_risk.cold_sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
+        let named = at_risk.iter().take(VOLUMES_NAMED_MAX);
+        Self {
+            state,
+            reason: (!is_healthy).then(|| reason(stat, state)),
+            next_step: (!is_healthy).then(|| next_step(stat, state)),
+            volumes_at_risk: named.map(|it| VolumeAtRisk { name: it.0.clone(), health: it.1 }).collect(),
+            volumes_at_risk_count: at_risk.len(),
+            volumes_unexamined_count: volumes.iter().filter(|(_, health)| *health == VolumeHealth::Unknown).count(),
+        }
+    }
+}
+
+fn down_server(stat: &ClusterStat) -> Option<&CsInfo> {
+    stat.cs.iter().find(|cs| !cs.state.serves() && cs.state != CsState::Dropped)
+}
+
+fn unhealthy_mds(stat: &ClusterStat) -> Option<&MdsInfo> {
+    stat.mds.iter().find(|mds| !matches!(mds_label(stat, mds), "leader" | "follower" | "learner"))
+}
+
+fn has_no_servers(stat: &ClusterStat) -> bool {
+    stat.cs.iter().all(|cs| cs.state == CsState::Dropped)
+}
+
+fn chunks(count: u64) -> String {
+    format!("{count} chunk{}", if count == 1 { "" } else { "s" })
+}
+
+fn reason(stat: &ClusterStat, state: &str) -> String {
+    let lacking = stat.chunks.standby + stat.chunks.degraded + stat.chunks.urgent;
+    if state == "unknown" {
+        "The metadata leader has not heard from enough chunk servers yet".to_owned()
+    } else if has_no_servers(stat) {
+        "No chunk servers".to_owned()
+    } else if stat.chunks.offline > 0 {
+        format!("Reads and writes are waiting on {}", chunks(stat.chunks.offline))
+    } else if stat.chunks.blocked > 0 {
+        format!("Writes are waiting on {}", chunks(stat.chunks.blocked))
+    } else if let Some(why) = &stat.brake {
+        format!("Automatic repair is suspended: {why}")
+    } else if let Some(cs) = down_server(stat) {
+        format!("{} on {} is down", cs.cs, cs.location.host_name)
+    } else if lacking > 0 {
+        format!("Redundancy is reduced for {}", chunks(lacking))
+    } else if let Some(mds) = unhealthy_mds(stat) {
+        match mds_label(stat, mds) {
+            "unreachable" | "stopped" => format!("{} is down", mds.mds),
+            label => format!("{} is {label}", mds.mds),
+        }
+    } else {
+        "A server or the network has a fault, or data is damaged or misplaced".to_owned()
+    }
+}
+
+fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
+    let step =
+        |text: &str, command: &str| NextStep { text: text.to_owned(), command: command.to_owned(), server: None };
+    if state == "unknown" {
+        step("Wait for the chunk servers to report", "cairn stat")
+    } else if has_no_servers(stat) {
+        step("Add a disk", "cairn disk create DEVICE_OR_MOUNT_POINT")
+    } else if let Some(cs) = down_server(stat) {
+        let text = format!("Bring {} on {} back", cs.cs, cs.location.host_name);
+        NextStep { text, command: format!("cairn explain {}", cs.cs.0), server: Some(cs.cs.0) }
+    } else if let Some(mds) = unhealthy_mds(stat) {
+        step(&format!("Check {}", mds.mds), &format!("cairn explain {}", mds.mds.0))
+    } else if stat.chunks.replicating > 0 {
+        step("Wait for the repair", "cairn stat")
+    } else {
+        step("See what needs attention", "cairn explain")
+    }
+}
