@@ -81,6 +81,7 @@ pub struct AppState {
     pub iscsi: iscsi::State,
     pub nvme: nvme::State,
     pub(crate) s3: s3_objects::State,
+    pub(crate) audit_index: Arc<cairn_admin::audit::index::Index>,
 }
 
 /// A running instance. Handlers take it as an extractor.
@@ -111,7 +112,8 @@ impl App {
         let alerts = alerts::State::new(&core);
         let iscsi = iscsi::State::new(&core);
         let nvme = nvme::State::new(&core);
-        Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme, s3: s3_objects::State::new(config) }))
+        let s3 = s3_objects::State::new(config);
+        Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme, s3, audit_index: Arc::default() }))
     }
 }
 
@@ -174,6 +176,7 @@ pub async fn serve_behind(
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));
+    tasks.spawn(routes::events::run(app.clone()));
     tasks.spawn(routes::trash::run(app.clone()));
     tasks.spawn(routes::billing::run(app.clone()));
     tasks.spawn(routes::nfs::run(app.clone()));

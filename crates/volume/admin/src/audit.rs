@@ -4,6 +4,10 @@
 //! request, and the ephemeral record `audit/ID/running` exists while its process lives. The end of the change deletes
 //! both and adds the event. [`recover`] turns an orphaned record into an event.
 
+pub mod index;
+pub mod search;
+mod terms;
+
 use crate::access::new_id;
 use crate::events::{AUDIT_DENIED, AUDIT_DONE, AUDIT_REFUSED, AUDIT_UNCERTAIN};
 use cairn_macros::boxed;

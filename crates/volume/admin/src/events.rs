@@ -118,6 +118,12 @@ pub async fn after(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<C
     Ok(client.ask(ask::Events { after, limit }).await?)
 }
 
+/// The event with this number, unless it has left the log.
+#[boxed]
+pub async fn get(client: &LocalClient, number: u64) -> Result<Option<ClusterEvent>> {
+    Ok(after(client, number.saturating_sub(1), 1).await?.pop().filter(|event| event.number == number))
+}
+
 /// The stored facts of these events, which are in the order of their numbers. Old events have none.
 #[boxed]
 pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, EventFact>> {

@@ -1,7 +1,7 @@
 //! `cairn list-services`, and the words for the states of servers.
 
 use crate::report::Report;
-pub use cairn_admin::cluster::{health_word, state_word};
+pub use cairn_admin::cluster::state_word;
 pub(super) use cairn_admin::cluster::{mds_condition, mds_label, mds_word};
 
 use crate::context::Context;

@@ -6,10 +6,14 @@ use crate::quote::escape;
 use crate::report::{Listing, Report, Stream};
 use crate::thing::Thing;
 use anyhow::Result;
+use cairn_admin::access::Role;
+use cairn_admin::audit::index;
+use cairn_admin::audit::search::{self, Filter, Search};
 use cairn_admin::events::{self, severity_word};
 use cairn_admin::syslog::{self, AuditSyslog};
 use cairn_client::LocalClient;
 use cairn_command::facts::{Api, Destroys, Facts, Mark, Stdout};
+use cairn_service::Handle;
 use cairn_types::Timestamp;
 use cairn_wire::mds::{ClusterEvent, MdsError, SessionKind, ask};
 use clap::{Args, Subcommand};
@@ -57,9 +61,28 @@ pub struct GetEventArgs {
     /// Shows only audit events: who has changed what, and who was refused.
     #[arg(long)]
     audit: bool,
+    /// Shows only audit events that name this volume, user, bucket or other object, in full.
+    #[arg(long, value_name = "NAME")]
+    object: Option<String>,
+    /// Shows only audit events of this user.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Shows only audit events with this action, such as create, set or delete.
+    #[arg(long, value_name = "VERB", value_parser = parse_action)]
+    action: Option<String>,
+    /// Shows only audit events from this time on, such as 2026-12-29 or 2026-12-29T14:30 in UTC.
+    #[arg(long, value_name = "TIME", value_parser = crate::units::time)]
+    since: Option<Timestamp>,
+    /// Shows only audit events before this time.
+    #[arg(long, value_name = "TIME", value_parser = crate::units::time)]
+    until: Option<Timestamp>,
     /// Keeps running, and prints new events as they happen.
     #[arg(short = 'f', long)]
     follow: bool,
+}
+
+fn parse_action(verb: &str) -> Result<String, String> {
+    search::parse_action(verb).map_err(|error| error.to_string())
 }
 
 pub fn run(context: &Context, command: &EventCommand) -> Result<Report> {
@@ -135,11 +158,26 @@ async fn follow(
             eprintln!("warning: {} events left the log before they could be read", first.number - 1 - after);
         }
         after = page.last().map_or(after, |last| last.number);
-        stream.print(&Vec::from_iter(page.into_iter().filter(|event| args.wants(event))));
+        let mut wanted = Vec::from_iter(page.into_iter().filter(|event| args.wants(event)));
+        if !args.filter().is_empty() {
+            let entries = search::select(client, &args.filter(), wanted, Role::Admin).await?;
+            wanted = entries.into_iter().map(|(event, _)| event).collect();
+        }
+        stream.print(&wanted);
     }
 }
 
 impl GetEventArgs {
+    fn filter(&self) -> Filter {
+        Filter {
+            object: self.object.clone(),
+            user: self.user.clone(),
+            action: self.action.clone(),
+            since: self.since,
+            until: self.until,
+        }
+    }
+
     fn wants(&self, event: &ClusterEvent) -> bool {
         self.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code))
             && (!self.audit || events::is_audit(event))
@@ -179,6 +217,9 @@ async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {
 /// The newest of the events asked for. It advances `after` to the end of the log.
 async fn read(client: &LocalClient, args: &GetEventArgs, after: &mut u64) -> Result<Vec<ClusterEvent>> {
     *after = events::newest_number(client).await?.max(args.after);
+    if !args.filter().is_empty() {
+        return search_audit(client, args, after.saturating_add(1)).await;
+    }
     let count = args.count as usize;
     // Below the first gap there are only audit events, and there may be millions.
     let ends_at_gap = args.code.as_deref().is_some_and(|code| !code.to_ascii_uppercase().starts_with("API-"));
@@ -197,6 +238,25 @@ async fn read(client: &LocalClient, args: &GetEventArgs, after: &mut u64) -> Res
         let (found, next) = events::search(client, end, true, count - newest.len(), is_found).await?;
         newest.extend(found.into_iter().filter(|event| event.number > floor.get()));
         end = next;
+    }
+    newest.reverse();
+    Ok(newest)
+}
+
+/// The newest matching audit events below the number `end`, oldest first.
+async fn search_audit(client: &LocalClient, args: &GetEventArgs, end: u64) -> Result<Vec<ClusterEvent>> {
+    let store = Handle::attach(client, &cairn_export::attach(client)).store();
+    let count = args.count as usize;
+    let mut request = Search { filter: args.filter(), from: Some(end), newest_first: true };
+    let mut has_index = true;
+    let mut newest = Vec::new();
+    while newest.len() < count && request.from.is_some_and(|from| from > args.after) {
+        let indexed = if has_index { index::ask(&store, &request).await } else { None };
+        has_index = indexed.is_some();
+        let (entries, next) = search::page(client, &request, indexed, count - newest.len(), Role::Admin).await?;
+        let found = entries.into_iter().map(|(event, _)| event);
+        newest.extend(found.filter(|event| event.number > args.after && args.wants(event)));
+        request.from = next;
     }
     newest.reverse();
     Ok(newest)

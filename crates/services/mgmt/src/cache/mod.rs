@@ -128,7 +128,8 @@ impl Cache {
             return Ok(Verdict::new(&stat, &[]));
         }
         let listed: Vec<_> = self.volumes().iter().filter(|it| is_listed(&it.info)).cloned().collect();
-        if self.examine(listed.iter().map(|it| it.info.volume).collect()).await {
+        let ids: Vec<VolumeId> = listed.iter().map(|it| it.info.volume).collect();
+        if self.examine(ids).await {
             return Ok(Verdict::new(&stat, &[]));
         }
         let volumes: Vec<_> = listed.iter().map(|it| (it.info.name.clone(), self.health.get(it.info.volume))).collect();

@@ -15,7 +15,7 @@ mod directories;
 mod directory_snapshots;
 mod drives;
 mod duties;
-mod events;
+pub(crate) mod events;
 mod files;
 mod ha;
 mod health;

@@ -1,8 +1,20 @@
 //! Audit events and jobs name files and objects, and more users may read them than may list a directory or a bucket.
 
+use crate::access::Role;
+use cairn_wire::mds::ClusterEvent;
 use cairn_wire::mds::facts::{Audit, AuditRequest};
 
 const HIDDEN: &str = "(hidden)";
+
+/// Removes from an event, and from its fact, the names that `role` may not see.
+pub fn hide_from(role: Role, event: &mut ClusterEvent, mut audit: Option<&mut Audit>) {
+    if role < Role::Admin && super::is_audit(event) {
+        hide_keys(&mut event.text, audit.as_deref_mut());
+    }
+    if role < Role::Operator && super::is_audit(event) {
+        hide_files(&mut event.text, audit);
+    }
+}
 
 /// Removes the keys and prefixes from the text of an audit event, and from its fact if it has one.
 pub fn hide_keys(text: &mut String, audit: Option<&mut Audit>) {
