@@ -98,6 +98,8 @@ fn a_session_is_valid_on_every_instance_and_ends_with_its_user() {
     }
     let token = ann.with_header("origin", &second.url).post("/tokens", new).expect(201);
     let token = second.with_token(token["token"].as_str().expect("a token"));
+    let typo = json!({"name": "typo", "role": "operator", "tag": "cairn.project=acmee"});
+    admin.post("/tokens", typo).expect(404);
     admin.post("/users", json!({"name": "anns-friend", "password": "any password", "role": "admin"})).expect(201);
     let for_friend = token_of(&ann, json!({"name": "gift", "role": "admin", "user": "anns-friend"}));
     let descendant = token_of(&for_friend, json!({"name": "gift-of-gift", "role": "admin"}));

@@ -57,11 +57,16 @@ async fn create_user(_: Admin, app: App, Json(new): Json<NewUser>) -> ApiResult<
     request_body = UserUpdate, responses((status = 200, body = User)),
     extensions(("x-cairn" = json!(Rules::NONE.records("role")))))]
 async fn update_user(
-    _: Admin,
+    Admin(caller): Admin,
     app: App,
     Path(name): Path<String>,
     Json(new): Json<UserUpdate>,
 ) -> ApiResult<Json<User>> {
+    let is_own = caller.user.as_deref() == Some(name.as_str()) && !caller.is_from_provider();
+    if let Some(role) = new.role.filter(|_| is_own) {
+        let all = users::list(&app.store).await?;
+        users::check_demotion(&all, &name, role)?;
+    }
     Ok(Json(users::update(&app.store, Batch::new(), &name, new.role, new.password.as_deref()).await?))
 }
 

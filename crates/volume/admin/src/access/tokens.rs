@@ -8,6 +8,7 @@ use cairn_env_real::clock;
 use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::Timestamp;
+use cairn_wire::mds::ask;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -349,6 +350,10 @@ async fn create_from(
     }
     if tag.is_none() && !(new.keys.is_empty() && new.templates.is_empty()) {
         return Err(needs_tag());
+    }
+    if let Some(name) = scope.project().map(str::to_owned) {
+        // With a misspelled project, the token would create volumes outside every quota.
+        store.handle().ask(ask::projects::Describe { name }).await?;
     }
     let created_at = clock::wall();
     let expiry = |seconds: u64| {

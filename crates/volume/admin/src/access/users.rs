@@ -95,6 +95,15 @@ pub async fn list(store: &Store) -> Result<Vec<User>> {
     Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())
 }
 
+/// Refuses to lower the role of `name` if that is the only administrator among `all`.
+pub fn check_demotion(all: &[User], name: &str, role: Role) -> Result<()> {
+    let admins: Vec<&str> = all.iter().filter(|user| user.role == Role::Admin).map(|user| user.name.as_str()).collect();
+    if role < Role::Admin && admins == [name] {
+        return Err(Error::Refused("you are the only administrator; give another user that role first".to_owned()));
+    }
+    Ok(())
+}
+
 fn check_role(role: Role, project: Option<&String>) -> Result<()> {
     if project.is_some() && role == Role::Admin {
         return Err(Error::Invalid("a user of a project has the role viewer or operator".to_owned()));
@@ -154,4 +163,19 @@ pub async fn delete(store: &Store, batch: Batch, name: &str) -> Result<()> {
     let user = require(store, name).await?;
     store.commit(batch.expect(&user.key, user.revision).delete(&user.key)).await?;
     tokens::delete_of_user(store, &user.value).await.map_err(|error| Error::Partial(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_only_administrator_keeps_that_role() {
+        let user = |name: &str, role| User { name: name.to_owned(), role, project: None, created_ns: 0 };
+        let mut all = vec![user("ann", Role::Admin), user("bob", Role::Operator)];
+        assert!(check_demotion(&all, "ann", Role::Operator).is_err());
+        assert!(check_demotion(&all, "ann", Role::Admin).is_ok());
+        all.push(user("eve", Role::Admin));
+        assert!(check_demotion(&all, "ann", Role::Viewer).is_ok());
+    }
 }
