@@ -39,8 +39,22 @@ pub struct LinkSecurity {
     pub password: &'static str,
     /// Number of invitations that can still be used.
     pub invitations: u64,
+    /// Those invitations.
+    #[schema(required = false)]
+    pub open_invitations: Vec<OpenInvitation>,
     /// The hosts that have joined: the administrators by name, and then the clients.
     pub nodes: Vec<ClusterNode>,
+}
+
+/// An invitation that can still be used.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct OpenInvitation {
+    /// The fingerprint of its temporary key. It does not reveal the token.
+    pub key: String,
+    /// The role that its host gets: `admin` or `client`.
+    pub role: &'static str,
+    /// When it expires, in nanoseconds since 1970.
+    pub expires_ns: u64,
 }
 
 /// A host that has joined the cluster.
@@ -109,8 +123,10 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
         Password::Changed(_) | Password::Sealed(_) => "changed",
         Password::Disabled => "disabled",
     };
-    let invitations = roster.invitations.values().filter(|invitation| now < invitation.expires_ns).count() as u64;
-    LinkSecurity { tls: roster.tls, password, invitations, nodes }
+    let open = roster.invitations.into_iter().filter(|(_, invitation)| now < invitation.expires_ns);
+    let open = open.map(|(key, invitation)| OpenInvitation { key, role: "admin", expires_ns: invitation.expires_ns });
+    let open_invitations: Vec<_> = open.collect();
+    LinkSecurity { tls: roster.tls, password, invitations: open_invitations.len() as u64, open_invitations, nodes }
 }
 
 #[boxed]
@@ -131,13 +147,38 @@ pub async fn status(local: &Local) -> Result<LinkSecurity> {
     }
     for host in clients {
         match host.state {
-            KeyState::Invited(expires) => state.invitations += u64::from(clock::wall() < expires),
+            KeyState::Invited(expires) if clock::wall() < expires => {
+                let key = host.key.to_string();
+                state.open_invitations.push(OpenInvitation { key, role: "client", expires_ns: expires.as_nanos() });
+                state.invitations += 1;
+            }
+            KeyState::Invited(_) => {}
             // A client that has named the key of an administrator must not make that one ambiguous.
             _ if state.nodes.iter().any(|node| HostKey::parse(&node.key) == Some(host.key)) => {}
             _ => state.nodes.push(ClusterNode::of_client(host, trust.host_key())),
         }
     }
     Ok(state)
+}
+
+/// Cancels the open invitation whose key starts with `prefix`.
+#[boxed]
+pub async fn uninvite(local: &Local, prefix: &str) -> Result<LinkSecurity> {
+    let unknown = || Error::NotFound(format!("no open invitation has the key `{prefix}`; see `cairn node list`"));
+    let open = status(local).await?.open_invitations;
+    let mut named = open.iter().filter(|it| prefix.len() >= KEY_PREFIX_MIN && it.key.starts_with(prefix));
+    let (Some(invitation), None) = (named.next(), named.next()) else { return Err(unknown()) };
+    if invitation.role == "client" {
+        projects::call(&local.client, ProjectRequest::Expel { key: projects::host_key(&invitation.key) }).await?;
+    } else {
+        let change = |roster: &mut Roster| {
+            roster.invitations.remove(&invitation.key).ok_or_else(unknown)?;
+            let text = format!("the invitation with key {:.16} was cancelled", invitation.key);
+            Ok::<_, Error>(event(Severity::Info, "SEC-1006", text))
+        };
+        roster::update(&local.client, change).await?;
+    }
+    status(local).await
 }
 
 /// The roster, for an operation that changes it.

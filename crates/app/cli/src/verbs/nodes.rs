@@ -84,6 +84,12 @@ pub enum TrustCommand {
         #[arg(value_name = "PROJECT", required = true)]
         projects: Vec<String>,
     },
+    /// Cancels an open invitation.
+    #[command(add = Facts::changes("DELETE /security/invitations/{key}", Destroys::Nothing))]
+    Uninvite {
+        /// Key of the invitation, as `cairn node list` shows it.
+        key: String,
+    },
     /// Locks a host out. Unless it is a client, the cluster password is disabled, because that host knows its key.
     #[command(add = Facts::changes("POST /security/nodes/{node}/expel", Destroys::Nothing))]
     Expel {
@@ -144,6 +150,9 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
         }
         TrustCommand::Ungrant { node, projects } => {
             return grant(context, node, projects.iter().map(|name| (name.clone(), None)).collect());
+        }
+        TrustCommand::Uninvite { key } => {
+            (context.with_local(async |local| Ok(nodes::uninvite(local, key).await?))?, "the invitation is cancelled")
         }
         TrustCommand::Expel { node, force, yes } => {
             let node = context.with_local(async |local| Ok(nodes::find(local, node).await?))?;
@@ -206,6 +215,13 @@ fn show(state: &LinkSecurity) {
         ]
     });
     print_table(["NAME", "KEY", "HOST ID", "ROLE", "STATE"], rows);
+    if !state.open_invitations.is_empty() {
+        println!();
+        let rows = state.open_invitations.iter().map(|open| {
+            [format!("{:.16}", open.key), open.role.to_owned(), format_time(Timestamp::from_nanos(open.expires_ns))]
+        });
+        print_table(["INVITATION", "ROLE", "EXPIRES"], rows);
+    }
 }
 
 /// Keeps a server's view of the cluster's hosts current. `known` gives metadata servers beyond the cluster files.

@@ -16,6 +16,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(accept_unsafe_setting = Nothing))
         .routes(routes!(expel_node = Nothing))
         .routes(routes!(invite_node = Nothing))
+        .routes(routes!(cancel_invitation = Nothing))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -151,4 +152,13 @@ async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiRe
     }
     let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds, grants).await).await?;
     Ok((StatusCode::CREATED, Json(tokens.remove(0))))
+}
+
+/// Cancels an open invitation, so that its token admits no host.
+#[utoipa::path(delete, path = "/security/invitations/{key}", tag = "security",
+    params(("key" = String, Path, description = "Its key, or at least the first 8 digits")),
+    responses((status = 200, body = LinkSecurity)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("cancel", "invitation $1")))))]
+async fn cancel_invitation(_: Admin, app: App, Path(key): Path<String>) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async move |local| nodes::uninvite(&local, &key).await).await?))
 }
