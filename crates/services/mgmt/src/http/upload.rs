@@ -54,10 +54,11 @@ impl Upload {
         let mut state = self.0.lock().await;
         let State { body, end } = &mut *state;
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("nothing arrived for {SILENCE_TIME_MAX:?}"));
+        let cut_off = |error: axum::Error| io::Error::new(io::ErrorKind::ConnectionReset, error);
         tokio::select! {
             biased;
             () = end => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the credential has ended, or the instance stops")),
-            piece = tokio::time::timeout(SILENCE_TIME_MAX, body.try_next()) => piece.map_err(late)?.map_err(io::Error::other),
+            piece = tokio::time::timeout(SILENCE_TIME_MAX, body.try_next()) => piece.map_err(late)?.map_err(cut_off),
         }
     }
 

@@ -68,6 +68,8 @@ struct ImportQuery {
     /// Format of the image. By default it is detected.
     #[param(inline)]
     format: Option<ImageFormat>,
+    /// Name of the file. Without `format`, an image whose content contradicts `.raw` or `.qcow2` is refused.
+    file_name: Option<String>,
     /// Imports it although it cannot be a whole disk by its length or its partition table.
     force: Option<bool>,
     /// Only checks the request and the header of the image, for which its first 512 bytes suffice.
@@ -157,7 +159,7 @@ impl ImportQuery {
         Ok(Import {
             name: new.name,
             format,
-            named_format: None,
+            named_format: self.file_name.and_then(|name| Import::format_of_name(name.as_ref())),
             is_forced: self.force == Some(true),
             key: new.encryption_key,
             change,

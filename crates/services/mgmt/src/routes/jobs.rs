@@ -98,7 +98,7 @@ async fn list_jobs(
     };
     let mut all = app.run(list).await?;
     all.retain(|job| !(caller.is_member && job.is_maintenance()));
-    page.of(visible(&app, &caller.scope, all), |job| std::cmp::Reverse(job.id)).map(Json)
+    page.of(visible(&app, &caller.scope, all), |job| std::cmp::Reverse((job.created_ns, job.id))).map(Json)
 }
 
 /// Shows one job.

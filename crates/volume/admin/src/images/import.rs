@@ -14,6 +14,7 @@ use cairn_types::{BLOCK_SIZE_U64, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
 use cairn_wire::mds::projects::PROJECT_TAG;
+use std::io::ErrorKind;
 
 /// The first size of a volume for a stream of unknown size.
 const STREAM_SIZE_INITIAL: u64 = 16 << 20;
@@ -38,6 +39,12 @@ pub struct Import {
 }
 
 impl Import {
+    /// The format that the name of a file promises.
+    pub fn format_of_name(name: &std::path::Path) -> Option<Format> {
+        let extension = name.extension()?;
+        [Format::Raw, Format::Qcow2].into_iter().find(|format| extension.eq_ignore_ascii_case(format.name()))
+    }
+
     fn check_whole(&self, start: &[u8], size: u64) -> Result<()> {
         if self.is_forced { Ok(()) } else { Ok(check_whole(start, size)?) }
     }
@@ -76,7 +83,15 @@ pub async fn import(
         job.set_progress(progress.step, progress.done, progress.total);
         on_progress(progress);
     };
-    job.run(Box::pin(run(local, request, input, &on_progress, job.stopped(stop)))).await
+    let work = async {
+        let outcome = run(local, request, input, &on_progress, job.stopped(stop)).await;
+        // The client has ended its upload.
+        if matches!(&outcome, Err(ImageTransferError::Read(error)) if error.kind() == ErrorKind::ConnectionReset) {
+            job.note_cancelled();
+        }
+        outcome
+    };
+    job.run(Box::pin(work)).await
 }
 
 async fn run(

@@ -130,7 +130,7 @@ pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
     let request = Import {
         name: args.name.clone(),
         format: args.format.map(Format::from),
-        named_format: [Format::Raw, Format::Qcow2].into_iter().find(|it| it.name() == extension(&args.file)),
+        named_format: Import::format_of_name(&args.file),
         is_forced: args.force,
         key: args.encrypt.clone(),
         change: args.settings.change()?,

@@ -48,6 +48,11 @@ impl Tracker {
         }
     }
 
+    /// Records a failure of the operation as a cancellation, because its own user has stopped it.
+    pub fn note_cancelled(&self) {
+        self.is_cancelled.send_replace(true);
+    }
+
     /// Completes when `stop` does, or when the job is cancelled.
     pub async fn stopped(&self, stop: impl Future<Output = ()>) {
         let mut is_cancelled = self.is_cancelled.subscribe();
