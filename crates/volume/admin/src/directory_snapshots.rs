@@ -25,12 +25,14 @@ use cairn_wire::mds::directory_snapshots::{
 use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsRequest};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use utoipa::ToSchema;
 
 /// The most roots or snapshots that are queried concurrently.
 const REQUESTS_IN_FLIGHT_MAX: usize = 8;
+const ENTRIES_READ_MAX: u32 = 1000;
 /// A pack may be on a server that a recovery was not given, and is then never indexed.
 const INDEX_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
@@ -189,16 +191,49 @@ pub async fn delete(local: &Local, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// At most `limit` entries of the directory `file` of a snapshot after the position `cookie`, and the position of the
-/// next page, if any. `file` is relative to the directory of the snapshot.
+/// The first entries of a directory by name, among those that a reader wants.
+pub struct FilePage {
+    search: String,
+    after: Option<String>,
+    limit: usize,
+    /// By `file_hex`, which sorts as the bytes of the names do. It has one more than the limit if the list goes on.
+    files: BTreeMap<String, SnapshotFile>,
+}
+
+impl FilePage {
+    /// A page of the names that contain `search` in any case. `after` is the `file_hex` that ended the previous one.
+    pub fn new(search: &str, after: Option<String>, limit: usize) -> Self {
+        Self { search: search.trim().to_lowercase(), after, limit, files: BTreeMap::new() }
+    }
+
+    fn offer(&mut self, file: SnapshotFile) {
+        let is_new = self.after.as_ref().is_none_or(|after| file.file_hex > *after);
+        if is_new && file.entry.name.to_lowercase().contains(&self.search) {
+            self.files.insert(file.file_hex.clone(), file);
+        }
+        if self.files.len() > self.limit + 1 {
+            self.files.pop_last();
+        }
+    }
+
+    fn finish(self) -> (Vec<SnapshotFile>, Option<String>) {
+        let goes_on = self.files.len() > self.limit;
+        let files: Vec<SnapshotFile> = self.files.into_values().take(self.limit).collect();
+        let next = files.last().filter(|_| goes_on).map(|last| last.file_hex.clone());
+        (files, next)
+    }
+}
+
+/// Fills a page from the directory `file` of a snapshot, and says where the next one begins.
+///
+/// The metadata servers do not keep names in order, so each page reads the whole directory.
 #[boxed]
 pub async fn browse(
     local: &Local,
     snapshot: &DirectorySnapshot,
     file: &[u8],
-    mut cookie: u64,
-    limit: u32,
-) -> Result<(Vec<SnapshotFile>, Option<u64>)> {
+    mut page: FilePage,
+) -> Result<(Vec<SnapshotFile>, Option<String>)> {
     let names = names_within(file)?;
     let directory = node_at(local, snapshot, &names).await?;
     check_is_directory(snapshot, &directory, &names)?;
@@ -207,18 +242,21 @@ pub async fn browse(
         let file_hex = hex::encode(&path.join(&b'/'));
         FileEntry::new(DirEntry { attr: Some(node.attr), ..entry }).map(|entry| SnapshotFile { entry, file_hex })
     };
-    loop {
+    let mut position = Some(0);
+    while let Some(cookie) = position {
         let request = ask::directory_snapshots::ReadDir {
             snapshot: SnapshotId(snapshot.id),
             inode: directory.attr.inode,
             cookie,
-            limit,
+            limit: ENTRIES_READ_MAX,
         };
-        match local.cluster.ask(request).await? {
-            (entries, Some(next)) if entries.is_empty() => cookie = next,
-            (entries, next) => return Ok((entries.into_iter().filter_map(describe).collect(), next)),
+        let (entries, next) = local.cluster.ask(request).await?;
+        for found in entries.into_iter().filter_map(describe) {
+            page.offer(found);
         }
+        position = next;
     }
+    Ok(page.finish())
 }
 
 /// Refuses the deletion of a directory that has snapshots, or that has such a directory below it. Those of finished
@@ -375,5 +413,32 @@ mod tests {
         for bad in [&b"../a"[..], &b"a/.."[..], &b"a\0"[..], &[b'n'; 256][..]] {
             assert!(matches!(names_within(bad), Err(Error::Invalid(_))), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn files_come_in_pages_by_name_and_can_be_searched() {
+        let page = |search: &str, after: Option<String>| {
+            let mut page = FilePage::new(search, after, 2);
+            for name in ["d.txt", "b.TXT", "e.pdf", "a.txt", "c.pdf"] {
+                let entry = FileEntry {
+                    name: name.to_owned(),
+                    kind: "file",
+                    inode: 2,
+                    size: 0,
+                    allocated: 0,
+                    mode: "0644".to_owned(),
+                    uid: 0,
+                    gid: 0,
+                    modified_ns: 0,
+                };
+                page.offer(SnapshotFile { entry, file_hex: hex::encode(name.as_bytes()) });
+            }
+            let (files, next) = page.finish();
+            (Vec::from_iter(files.into_iter().map(|file| file.entry.name)).join(" "), next)
+        };
+        let (first, next) = page("", None);
+        assert_eq!((first.as_str(), page("", next).0.as_str()), ("a.txt b.TXT", "c.pdf d.txt"));
+        assert_eq!(page("txt ", page("txt ", None).1), ("d.txt".to_owned(), None));
+        assert_eq!(page("pdf", None), ("c.pdf e.pdf".to_owned(), None));
     }
 }

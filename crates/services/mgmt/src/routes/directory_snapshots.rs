@@ -6,7 +6,7 @@ use crate::prelude::*;
 use cairn_admin::Local;
 use cairn_admin::access::unhex;
 use cairn_admin::directory_snapshots::{
-    self as snapshots, DirectorySnapshot, Restoration, RestoreRequest, SnapshotFile,
+    self as snapshots, DirectorySnapshot, FilePage, Restoration, RestoreRequest, SnapshotFile,
 };
 
 pub fn routes() -> OpenApiRouter<App> {
@@ -49,6 +49,8 @@ struct FileQuery {
     file: Option<String>,
     /// The same in hexadecimal, as the entries of this list give it.
     file_hex: Option<String>,
+    /// Only the names that contain this text, in any case.
+    search: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -159,7 +161,7 @@ async fn delete_directory_snapshot(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists a directory within a snapshot. It needs the role operator, because the permissions of files do not apply.
+/// Lists a directory within a snapshot, by name. It needs the role operator, since file permissions do not apply.
 #[utoipa::path(get, path = "/directory-snapshots/{name}/files", tag = "directories",
     params(SnapshotPath, DirectoryQuery, FileQuery, PageQuery),
     responses((status = 200, body = Page<SnapshotFile>)))]
@@ -172,11 +174,10 @@ async fn list_directory_snapshot_files(
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<SnapshotFile>>> {
     let file = bytes_of("file", within.file, within.file_hex)?;
-    let cookie = page.after::<u64>()?.unwrap_or(0);
-    let limit = page.limit()? as u32;
-    let browse = async move |local: Local| -> cairn_admin::Result<(Vec<SnapshotFile>, Option<u64>)> {
+    let wanted = FilePage::new(within.search.as_deref().unwrap_or_default(), page.after()?, page.limit()?);
+    let browse = async move |local: Local| -> cairn_admin::Result<(Vec<SnapshotFile>, Option<String>)> {
         let snapshot = snapshots::find(&local, &path, &name).await?;
-        snapshots::browse(&local, &snapshot, &file, cookie, limit).await
+        snapshots::browse(&local, &snapshot, &file, wanted).await
     };
     let (items, next) = app.run(browse).await?;
     Ok(Json(Page { items, next_cursor: next.map(|next| cursor(&next)), total: None }))
