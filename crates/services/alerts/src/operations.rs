@@ -280,14 +280,11 @@ impl Alerts {
             Ok(receipt) => TestOutcome { delivered: true, error: receipt.error },
             Err(failure) => TestOutcome { delivered: false, error: Some(failure.error) },
         };
-        // With a message pending, the next attempt tells whether the channel works.
-        let is_idle =
-            |it: &Stored<Delivery>| it.value.last_error.is_some() && it.value.failures == 0 && !it.value.sending;
-        if outcome.error.is_none()
-            && let Some(old) = self.store.get::<Delivery>(&format!("{DELIVERY}{name}")).await?.filter(is_idle)
-        {
-            let working = Delivery { last_error: None, retry_at: None, ..old.value };
-            match self.store.commit(Batch::new().expect(&old.key, old.revision).put(&old.key, &working)).await {
+        let key = format!("{DELIVERY}{name}");
+        let stored = self.store.get::<Delivery>(&key).await?;
+        let (old, revision) = stored.map(|it| (it.value, it.revision)).unwrap_or_default();
+        if let Some(new) = old.after_test(outcome.error.as_deref()) {
+            match self.store.commit(Batch::new().expect(&key, revision).put(&key, &new)).await {
                 Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

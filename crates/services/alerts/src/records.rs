@@ -58,6 +58,24 @@ pub struct Delivery {
     pub retry_at: Option<u64>,
 }
 
+impl Delivery {
+    /// The state after a test message that ended with `error`, if the test changes it.
+    pub fn after_test(&self, error: Option<&str>) -> Option<Self> {
+        // With a message pending, the next attempt tells whether the channel works.
+        if self.sending || self.failures > 0 {
+            return None;
+        }
+        match (error, &self.last_error) {
+            (None, Some(_)) => Some(Self { last_error: None, retry_at: None, ..self.clone() }),
+            // A test may come from another host than the alerts do, so it does not outweigh a real delivery.
+            (Some(error), None) if self.last_delivery.is_none() => {
+                Some(Self { last_error: Some(error.to_owned()), ..self.clone() })
+            }
+            _ => None,
+        }
+    }
+}
+
 /// A management instance, as the others find it while the metadata servers do not answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
@@ -145,5 +163,14 @@ mod tests {
         check::<crate::services::Registration>("alerts/services/known/nfs");
         check::<crate::services::Forgotten>("alerts/services/forgotten/nvme");
         check::<crate::services::Forgotten>("alerts/services/forgotten/");
+    }
+
+    #[test]
+    fn a_channel_that_never_delivered_fails_from_a_failed_test_to_a_good_one() {
+        let failing = Delivery::default().after_test(Some("refused")).unwrap();
+        assert_eq!(failing.last_error.as_deref(), Some("refused"));
+        assert_eq!(failing.after_test(None).unwrap().last_error, None);
+        assert!(Delivery { failures: 1, ..failing }.after_test(None).is_none());
+        assert!(Delivery { last_delivery: Some(1), ..Delivery::default() }.after_test(Some("refused")).is_none());
     }
 }

@@ -44,10 +44,10 @@ const COLUMNS: Columns<Channel> = [
   {
     title: "State",
     width: 100,
-    cell: ({ enabled, failures }) =>
+    cell: ({ enabled, last_error }) =>
       !enabled ? (
         <Status tone="idle">Disabled</Status>
-      ) : failures > 0 ? (
+      ) : last_error ? (
         <Status tone="bad">Failing</Status>
       ) : (
         <Status tone="ok">Enabled</Status>
