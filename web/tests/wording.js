@@ -61,6 +61,12 @@ test("requests and commands become sentences, also those that no table knows", (
     "GET /api/v1/s3/buckets/b/objects?prefix=&limit=9": "Listed the objects of S3 bucket “b” (limit 9).",
     'POST /api/v1/policies {"keep":{"daily":7,"last":0},"name":"p"}': "Created policy “p” (keep daily=7).",
     "POST /api/v1/volume-imports?dry_run=true": "Checked whether they could import a volume.",
+    'POST /api/v1/files/clones {"source":"/a"}': "Cloned a file (source /a).",
+    'PUT /api/v1/security/hardening/nvme {"accepted":true}':
+      "Changed the acceptance of the unsafe setting “nvme” (accepted: yes).",
+    'PATCH /api/v1/projects/acme {"quota":1073741824}': "Changed project “acme” (quota 1 GiB).",
+    "POST /api/v1/damage/7/reset-header": "Reset the lost header of “7”.",
+    "DELETE /api/v1/metadata-servers/2": "Removed metadata server “2”.",
     "DELETE /api/v1/sso": "Switched off single sign-on.",
     "GET /api/v1/gadgets": "Read the gadgets.",
     "DELETE /api/v1/gadget-policies/g": "Deleted gadget policy “g”.",
@@ -92,6 +98,29 @@ test("requests and commands become sentences, also those that no table knows", (
       outcome: "",
     });
   }
+});
+
+test("every operation that changes something has a readable sentence", () => {
+  const operations = Object.entries(JSON.parse(openapi).paths).flatMap(([path, methods]) =>
+    Object.keys(methods).map((method) => [method.toUpperCase(), path]),
+  );
+  const changes = operations.filter(([method]) => method !== "GET");
+  assert.ok(changes.length > 200, `${changes.length} operations`);
+  const faults = changes.flatMap(([method, path]) => {
+    const { text } = auditSentence(`ann: ${method} ${path.replace(/\{(\w+)\}/g, "<$1>")}`, true, quantity, deeds);
+    const words = text.replace(/“<\w+>”/g, "");
+    const checks = {
+      "names nothing that the path names": path.includes("{") && words === text,
+      "takes a word of the path for a name": words.includes("“"),
+      "takes a name for a word": words.includes("<"),
+      "takes an action for a thing": /^Requested the /.test(text),
+      "has a word that only the path uses": /\b(kv|csi|msm|security)\b/.test(words),
+    };
+    return Object.keys(checks)
+      .filter((fault) => checks[fault])
+      .map((fault) => `${method} ${path} needs a deed in its rules: "${text}" ${fault}`);
+  });
+  assert.deepEqual(faults, []);
 });
 
 test("a failed attempt never reads as done, whatever its names say", () => {

@@ -60,6 +60,7 @@ const PAST = new Map(
     take: "took",
     set: "set",
     read: "read",
+    reset: "reset",
   }).concat(Object.entries({ stop: "stopped", expel: "expelled", log: "logged", cancel: "cancelled" })),
 );
 const SPELLINGS = new Map(
@@ -214,6 +215,9 @@ function deedOfPath(method: string, segments: string[], fields: Map<string, unkn
   return { verb, object: things.join(" of ") };
 }
 
+/** The names of fields and settings that hold a number of bytes. */
+const SIZE = /(^|[_.])(size|bytes|quota)$|^size_limit$/;
+
 function detailsOf(key: string, value: unknown, format: Format): string[] {
   const isNothing =
     value == null || value === "" || value === "(hidden)" || (typeof value === "object" && !Object.keys(value).length);
@@ -223,10 +227,12 @@ function detailsOf(key: string, value: unknown, format: Format): string[] {
   if (typeof value === "object") {
     const noun = key === "values" ? "" : `${singular(name)} `;
     const entries = Object.entries(value).filter(([, it]) => key !== "keep" || it !== 0);
-    return entries.map(([at, it]) => `${noun}${at}${it === null ? " removed" : `=${plain(it)}`}`);
+    const written = (at: string, it: unknown) =>
+      typeof it === "number" && SIZE.test(at) ? format(it, "bytes") : plain(it);
+    return entries.map(([at, it]) => `${noun}${at}${it === null ? " removed" : `=${written(at, it)}`}`);
   }
   if (typeof value === "number" && key.endsWith("_seconds")) return [`${name} ${format(value, "seconds")}`];
-  if (typeof value === "number" && /^size$|_size$|_bytes$/.test(key)) return [`${name} ${format(value, "bytes")}`];
+  if (typeof value === "number" && SIZE.test(key)) return [`${name} ${format(value, "bytes")}`];
   if (typeof value === "number" && key === "bandwidth_limit") return [`${name} ${format(value, "bytes")}/s`];
   if (["true", "false"].includes(plain(value))) return [`${name}: ${plain(value) === "true" ? "yes" : "no"}`];
   return [`${name} ${plain(value)}`];

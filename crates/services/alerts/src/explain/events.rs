@@ -256,8 +256,8 @@ static EVENTS: &[Entry] = &[
     ("SEC-1001", Ok, "A host has registered its key, with the cluster password or an invitation.",
         "It has full access to the cluster. If you do not know it, expel it.", &[NODES]),
     ("SEC-1002", Warning, "A host was expelled.",
-        "Its connections are refused. Unless it was a client host, the password is disabled, and the open \
-         invitations to full access are cancelled.",
+        "Its connections are refused. Unless it was a client host, the password is disabled, and open \
+         invitations are cancelled.",
         &[NODES, ("cairn node password", "If the password was disabled, set a new one")]),
     ("SEC-1003", Ok, "The cluster password was changed or disabled.",
         "Hosts that have joined are not affected. Programs that have only the old password are disconnected.", &[NODES]),

@@ -123,7 +123,7 @@ async fn get_backup(_: Viewer, app: App, Path((name, id)): Path<(String, String)
 /// Queues a backup of each volume, directory and bucket. That of the metadata, which has secrets, needs an admin.
 #[utoipa::path(post, path = "/backup-targets/{name}/backups", tag = "backups", params(("name" = String, Path)),
     request_body = NewBackup, responses((status = 202, body = QueuedJobs)),
-    extensions(("x-cairn" = json!(Rules::NONE
+    extensions(("x-cairn" = json!(Rules::NONE.deed("start", "a backup to target $1")
         .records("bandwidth_limit buckets directories encryption_key full metadata tags volumes")))))]
 async fn create_backups(
     Operator(caller): Operator,
@@ -146,7 +146,8 @@ struct DeleteQuery {
 
 /// Queues the deletion of a backup. No other backup depends on it.
 #[utoipa::path(delete, path = "/backup-targets/{name}/backups/{id}", tag = "backups",
-    params(("name" = String, Path), ("id" = String, Path), DeleteQuery), responses((status = 202, body = QueuedJobs)))]
+    params(("name" = String, Path), ("id" = String, Path), DeleteQuery), responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "backup $2 on target $1")))))]
 async fn delete_backup(
     _: Admin,
     app: App,
@@ -161,7 +162,8 @@ async fn delete_backup(
 
 /// Queues a job that reads a backup back.
 #[utoipa::path(post, path = "/backup-targets/{name}/backups/{id}/verify", tag = "backups",
-    params(("name" = String, Path), ("id" = String, Path)), responses((status = 202, body = QueuedJobs)))]
+    params(("name" = String, Path), ("id" = String, Path)), responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("verify", "backup $2 on target $1")))))]
 async fn verify_backup(_: Operator, app: App, Path((name, id)): Path<(String, String)>) -> Accepted {
     let new = NewVerification { backups: vec![id], ..NewVerification::default() };
     app.run(async move |local| requests::verify(&local, &name, &new).await).await.map(QueuedJobs::of)

@@ -143,14 +143,15 @@ async fn list_metadata_servers(
 /// Has a host add a metadata server, unless it has one. It answers when the server votes.
 #[utoipa::path(post, path = "/metadata-servers", tag = "servers", request_body = NewMetadataServer,
     responses((status = 200, body = HostSteps)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("host little_space port")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("add", "a metadata server").records("host little_space port")))))]
 async fn add_metadata_server(_: Admin, app: App, Json(new): Json<NewMetadataServer>) -> ApiResult<Json<HostSteps>> {
     app.run(async move |local| disk_tasks::add_metadata_server(&local, new).await).await.map(Json)
 }
 
 /// Removes a metadata server, and answers when it has left. It is refused if the others would have no quorum.
 #[utoipa::path(delete, path = "/metadata-servers/{id}", tag = "servers", params(("id" = u64, Path)),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("remove", "metadata server $1")))))]
 async fn remove_metadata_server(_: Admin, app: App, Path(id): Path<u64>) -> ApiResult<StatusCode> {
     app.run(async move |local| cairn_admin::metadata_servers::remove(&local.client, MdsId(id)).await).await?;
     Ok(StatusCode::NO_CONTENT)

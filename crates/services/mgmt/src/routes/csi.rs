@@ -8,7 +8,9 @@ pub fn routes() -> OpenApiRouter<App> {
 
 /// Takes a volume from its Kubernetes nodes and fences them, when Kubernetes is gone and cannot do that.
 #[utoipa::path(delete, path = "/csi/publications/{handle}", tag = "clients",
-    params(("handle" = String, Path, description = "The volume handle of its PersistentVolume")), responses((status = 204)))]
+    params(("handle" = String, Path, description = "The volume handle of its PersistentVolume")),
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "the Kubernetes publication $1")))))]
 async fn unpublish_csi_volume(_: Admin, app: App, Path(handle): Path<String>) -> ApiResult<StatusCode> {
     let store = app.store.clone();
     match app.run(async move |local| Ok(cairn_csi::release(&local.client, &store, &handle).await)).await? {

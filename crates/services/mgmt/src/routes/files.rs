@@ -91,7 +91,7 @@ async fn get_file_attributes(
 /// Sets how a file or directory is stored. Those of `/` are also the defaults of new volumes, and need the role admin.
 #[utoipa::path(patch, path = "/files/attributes", tag = "directories", params(PathQuery), request_body = AttributeUpdate,
     responses((status = 200, body = AttributeChange)),
-    extensions(("x-cairn" = json!(Rules::NONE
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "the attributes of a file")
         .records("chunk_size compression encoding encryption_key failure_domain recursive replicas tier")))))]
 async fn set_file_attributes(
     Operator(caller): Operator,
@@ -135,7 +135,7 @@ async fn set_file_attributes(
 /// Copies a file or a directory instantly; the two share their data until they are written.
 #[utoipa::path(post, path = "/files/clones", tag = "directories", request_body = NewFileClone,
     responses((status = 201, body = FileClone)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("recursive source target")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("clone", "a file").records("recursive source target")))))]
 async fn clone_file(_: Operator, app: App, Json(new): Json<NewFileClone>) -> ApiResult<(StatusCode, Json<FileClone>)> {
     let clone = async move |local: Local| {
         let source = files::find(&local, &new.source).await?;

@@ -116,7 +116,8 @@ async fn plan_disk(
 /// Has a host add or replace a disk as planned. It answers when the server is in service; a drain goes on after that.
 #[utoipa::path(post, path = "/hosts/{host}/disks", tag = "servers", params(HostPath), request_body = NewDisk,
     responses((status = 200, body = DiskPlan)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("confirm fingerprint force path replaces size tier")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("add", "a disk to host $1")
+        .records("confirm fingerprint force path replaces size tier")))))]
 async fn add_disk(
     _: Admin,
     app: App,

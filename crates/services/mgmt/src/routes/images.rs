@@ -251,7 +251,7 @@ async fn import_volume(
 #[utoipa::path(post, path = "/snapshot-imports", tag = "snapshots", params(ReceiveQuery),
     request_body(content = inline(ImageBytes), content_type = "application/octet-stream"),
     responses((status = 201, body = snapshots::Snapshot)),
-    extensions(("x-cairn" = json!(Rules::NONE.upload()))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("receive", "a snapshot").upload()))))]
 async fn import_snapshot(
     _: Operator,
     app: App,

@@ -178,7 +178,7 @@ struct RewrittenSecrets {
 /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
 #[utoipa::path(put, path = "/security/secrets-key", tag = "security", request_body = SecretsKey,
     responses((status = 200, body = RewrittenSecrets)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("force name")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("set", "the key that wraps the secrets").records("force name")))))]
 async fn wrap_secrets(_: Admin, app: App, Json(key): Json<SecretsKey>) -> ApiResult<Json<RewrittenSecrets>> {
     let wrap = async move |local: cairn_admin::Local| match &key.name {
         Some(name) => secrets::wrap(&local, name, key.force).await,
@@ -189,7 +189,9 @@ async fn wrap_secrets(_: Admin, app: App, Json(key): Json<SecretsKey>) -> ApiRes
 }
 
 /// Stores the secrets of services in plain again.
-#[utoipa::path(delete, path = "/security/secrets-key", tag = "security", responses((status = 200, body = RewrittenSecrets)))]
+#[utoipa::path(delete, path = "/security/secrets-key", tag = "security",
+    responses((status = 200, body = RewrittenSecrets)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("remove", "the key that wraps the secrets")))))]
 async fn unwrap_secrets(_: Admin, app: App) -> ApiResult<Json<RewrittenSecrets>> {
     Ok(Json(RewrittenSecrets { records: app.run(async |local| secrets::unwrap(&local).await).await? }))
 }

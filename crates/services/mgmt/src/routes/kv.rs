@@ -47,7 +47,8 @@ async fn get_kv(_: Admin, app: App, Query(KeyQuery { key }): Query<KeyQuery>) ->
 
 /// Sets a key.
 #[utoipa::path(put, path = "/kv", tag = "config", params(KeyQuery, RevisionQuery), request_body = KvValue,
-    responses((status = 200, body = KvEntry)))]
+    responses((status = 200, body = KvEntry)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("set", "a record of the key-value table")))))]
 async fn put_kv(
     _: Admin,
     app: App,
@@ -63,7 +64,8 @@ async fn put_kv(
 }
 
 /// Deletes a key.
-#[utoipa::path(delete, path = "/kv", tag = "config", params(KeyQuery, RevisionQuery), responses((status = 204)))]
+#[utoipa::path(delete, path = "/kv", tag = "config", params(KeyQuery, RevisionQuery), responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "a record of the key-value table")))))]
 async fn delete_kv(
     _: Admin,
     app: App,

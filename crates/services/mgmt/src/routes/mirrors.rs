@@ -107,13 +107,14 @@ async fn get_manager(_: Viewer, app: App) -> ApiResult<Json<ManagerStatus>> {
 /// Registers this cluster with a manager, whose users can then manage it.
 #[utoipa::path(put, path = "/msm", tag = "msm", request_body = NewRegistration,
     responses((status = 200, body = ManagerStatus)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("address name")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("join", "a multi-system manager").records("address name")))))]
 async fn register_with_manager(_: Admin, app: App, Json(new): Json<NewRegistration>) -> ApiResult<Json<ManagerStatus>> {
     app.run(async move |local| manager::register(&Site::new(&local), new).await).await.map(Json)
 }
 
 /// Ends the registration, and with it automatic failover.
-#[utoipa::path(delete, path = "/msm", tag = "msm", responses((status = 200, body = PeerNotes)))]
+#[utoipa::path(delete, path = "/msm", tag = "msm", responses((status = 200, body = PeerNotes)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("leave", "the multi-system manager")))))]
 async fn unregister_from_manager(_: Admin, app: App) -> ApiResult<Json<PeerNotes>> {
     let note = app.run(async |local| manager::unregister(&Site::new(&local)).await).await?;
     Ok(Json(PeerNotes { notes: note.into_iter().collect() }))

@@ -53,7 +53,7 @@ async fn get_link_security(_: Viewer, app: App) -> ApiResult<Json<LinkSecurity>>
 /// Switches TLS between nodes on or off while the cluster serves.
 #[utoipa::path(put, path = "/security/tls", tag = "security", request_body = TlsSetting,
     responses((status = 200, body = LinkSecurity)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("enabled")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "TLS between hosts").records("enabled")))))]
 async fn set_link_tls(_: Admin, app: App, Json(setting): Json<TlsSetting>) -> ApiResult<Json<LinkSecurity>> {
     Ok(Json(app.run(async move |local| nodes::set_tls(&local, setting.enabled).await).await?))
 }
@@ -61,14 +61,15 @@ async fn set_link_tls(_: Admin, app: App, Json(setting): Json<TlsSetting>) -> Ap
 /// Changes the cluster password. Hosts that have joined are not affected.
 #[utoipa::path(put, path = "/security/password", tag = "security", request_body = ClusterPassword,
     responses((status = 200, body = LinkSecurity)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("admit_hosts")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "the cluster password").records("admit_hosts")))))]
 async fn set_cluster_password(_: Admin, app: App, Json(new): Json<ClusterPassword>) -> ApiResult<Json<LinkSecurity>> {
     let admission = if new.admit_hosts { nodes::Admission::Enabled } else { nodes::Admission::Unchanged };
     Ok(Json(app.run(async move |local| nodes::set_password(&local, new.password, admission).await).await?))
 }
 
 /// Disables the cluster password, so that new hosts need an invitation.
-#[utoipa::path(delete, path = "/security/password", tag = "security", responses((status = 200, body = LinkSecurity)))]
+#[utoipa::path(delete, path = "/security/password", tag = "security", responses((status = 200, body = LinkSecurity)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("disable", "the cluster password")))))]
 async fn disable_cluster_password(_: Admin, app: App) -> ApiResult<Json<LinkSecurity>> {
     Ok(Json(app.run(async |local| nodes::disable_password(&local).await).await?))
 }
@@ -80,7 +81,8 @@ async fn get_hardening(_: Viewer, app: App) -> ApiResult<Json<HardeningState>> {
 }
 
 /// Switches on TLS and the trash, wraps the secrets, disables the password, and refuses new unsafe exports.
-#[utoipa::path(put, path = "/security/hardening", tag = "security", responses((status = 200, body = HardeningState)))]
+#[utoipa::path(put, path = "/security/hardening", tag = "security", responses((status = 200, body = HardeningState)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("harden", "the cluster")))))]
 async fn harden_cluster(_: Admin, app: App) -> ApiResult<Json<HardeningState>> {
     Ok(Json(app.run(async |local| hardening::harden(&local).await).await?))
 }
@@ -96,7 +98,8 @@ struct UnsafeSettingChange {
 #[utoipa::path(put, path = "/security/hardening/{setting}", tag = "security", request_body = UnsafeSettingChange,
     params(("setting" = String, Path, description = "Its name, as the alert `unsafe-setting` gives it")),
     responses((status = 200, body = HardeningState)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("accepted")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "the acceptance of the unsafe setting $1")
+        .records("accepted")))))]
 async fn accept_unsafe_setting(
     _: Admin,
     app: App,
@@ -110,7 +113,7 @@ async fn accept_unsafe_setting(
 #[utoipa::path(post, path = "/security/nodes/{node}/expel", tag = "security", request_body = Expulsion,
     params(("node" = String, Path, description = "The name, host id or key of the host")),
     responses((status = 200, body = LinkSecurity)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("force")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("expel", "host $1").records("force")))))]
 async fn expel_node(
     _: Admin,
     app: App,
@@ -136,7 +139,8 @@ struct NewJoinToken {
 /// Creates a one-time token for `cairn node join`.
 #[utoipa::path(post, path = "/security/invitations", tag = "security", request_body = NewJoinToken,
     responses((status = 201, body = JoinToken)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds grants key_name")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("invite", "a host")
+        .records("expires_in_seconds grants key_name")))))]
 async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiResult<(StatusCode, Json<JoinToken>)> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
     let mut grants = new.grants.as_ref().map(|_| Grants::new());

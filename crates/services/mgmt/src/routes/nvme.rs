@@ -180,7 +180,7 @@ async fn list_nvme_hosts(
 /// Allows a host to connect to an NVMe subsystem.
 #[utoipa::path(post, path = "/nvme/subsystems/{name}/hosts", tag = "nvme", params(("name" = String, Path)),
     request_body = NvmeHost, responses((status = 201, body = NvmeHost)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("nqn")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("add", "a host to NVMe subsystem $1").records("nqn")))))]
 async fn add_nvme_host(
     _: Operator,
     app: App,
@@ -193,7 +193,8 @@ async fn add_nvme_host(
 
 /// Removes an allowed host from an NVMe subsystem, and disconnects it.
 #[utoipa::path(delete, path = "/nvme/subsystems/{name}/hosts/{nqn}", tag = "nvme",
-    params(("name" = String, Path), ("nqn" = String, Path)), responses((status = 204)))]
+    params(("name" = String, Path), ("nqn" = String, Path)), responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("remove", "host $2 from NVMe subsystem $1")))))]
 async fn remove_nvme_host(_: Operator, app: App, Path((name, nqn)): Path<(String, String)>) -> ApiResult<StatusCode> {
     config::remove_hosts(&app.handle, &name, &[nqn]).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -120,7 +120,8 @@ async fn list_moves(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiRe
 
 /// Starts to move a volume to a peer.
 #[utoipa::path(post, path = "/moves", tag = "peers", request_body = NewMove, responses((status = 201, body = Move)),
-    extensions(("x-cairn" = json!(Rules::NONE.for_members().subject(Subject::InField("volume".into()))
+    extensions(("x-cairn" = json!(Rules::NONE.deed("start", "the move of a volume")
+        .for_members().subject(Subject::InField("volume".into()))
         .records("bandwidth_limit to volume")))))]
 async fn start_move(_: Operator, app: App, Json(new): Json<NewMove>) -> Created<Move> {
     app.run(async move |local| moves::start(&Site::new(&local), new).await).await.map(created)
@@ -152,7 +153,7 @@ struct MemberCommand {
 /// Runs a command in a member of the multi-cluster.
 #[utoipa::path(post, path = "/peers/{name}/commands", tag = "peers", params(("name" = String, Path)),
     request_body = MemberCommand, responses((status = 200, body = CommandOutput)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("words")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("run", "a command in peer $1").records("words")))))]
 async fn run_member_command(
     _: Admin,
     app: App,

@@ -153,7 +153,7 @@ async fn delete_project(
 #[utoipa::path(patch, path = "/security/nodes/{node}", tag = "security", request_body = NodeGrantsUpdate,
     params(("node" = String, Path, description = "Its name, host id or key")),
     responses((status = 200, body = ClusterNode)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("grants")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "the rights of host $1").records("grants")))))]
 async fn update_node_grants(
     _: Admin,
     app: App,

@@ -45,7 +45,8 @@ async fn get_metrics_retention(_: Viewer, app: App) -> ApiResult<Json<MetricsRet
 /// Changes how much history is kept. A shorter time or less space deletes samples.
 #[utoipa::path(patch, path = "/metrics/retention", tag = "metrics", request_body = MetricsRetentionUpdate,
     responses((status = 200, body = MetricsRetention)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("per_minute_seconds per_second_seconds reset space_bytes")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "the retention of the metrics history")
+        .records("per_minute_seconds per_second_seconds reset space_bytes")))))]
 async fn set_metrics_retention(
     _: Admin,
     app: App,

@@ -317,7 +317,8 @@ async fn update_s3_object(
 /// Makes a presigned URL of a gateway, with which anyone can download an object until it expires.
 #[utoipa::path(post, path = "/s3/buckets/{name}/links", tag = "s3", params(("name" = String, Path), ObjectQuery),
     request_body = NewLink, responses((status = 201, body = Link)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("share", "an object of S3 bucket $1")
+        .records("expires_in_seconds")))))]
 async fn share_s3_object(
     bucket: AdminBucket,
     Query(ObjectQuery { key, version }): Query<ObjectQuery>,

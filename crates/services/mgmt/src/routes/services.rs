@@ -39,7 +39,8 @@ async fn get_service_certificates(_: Viewer, app: App) -> ApiResult<Json<CaFile>
 #[utoipa::path(put, path = "/services/{service}/hosts/{host}", tag = "servers", request_body = Options,
     params(("service" = Kind, Path), ("host" = String, Path, description = "Name, address or id of the host, or `all`")),
     responses((status = 204)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("port")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("place", "service $1 on host $2")
+        .records("port")))))]
 async fn place_service(
     _: Admin,
     app: App,
@@ -53,7 +54,8 @@ async fn place_service(
 /// Takes a service off a host. The host's agent stops it afterwards.
 #[utoipa::path(delete, path = "/services/{service}/hosts/{host}", tag = "servers",
     params(("service" = Kind, Path), ("host" = String, Path, description = "Name, address or id of the host, or `all`")),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("remove", "service $1 from host $2")))))]
 async fn remove_service(_: Admin, app: App, Path((service, host)): Path<(Kind, String)>) -> ApiResult<StatusCode> {
     if app.run(async move |local| services::remove(&local, service, &[host]).await).await?.is_empty() {
         Err(Problem::not_found(format!("{service} is not placed there")))

@@ -115,7 +115,7 @@ async fn get_sso_offer(app: App) -> ApiResult<Json<SsoOffer>> {
 /// Starts a login through the provider. `POST /session` ends it.
 #[utoipa::path(post, path = "/session/sso", tag = "session", request_body = NewSsoLogin,
     responses((status = 200, body = SsoStart)),
-    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::NotNeeded)))))]
+    extensions(("x-cairn" = json!(Rules::NONE.deed("start", "a single sign-on").login(rules::Login::NotNeeded)))))]
 async fn start_sso_login(
     app: App,
     Extension(peer): Extension<Peer>,
