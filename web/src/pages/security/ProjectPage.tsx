@@ -44,14 +44,14 @@ export function ProjectPage({ name }: { name: string }) {
           {(all) => (
             <>
               <Figures>
-                {[
-                  ["Quota", quota ? bytes(quota) : "None"],
-                  ["Reserved", bytes(size + files_size)],
-                  ["Volumes and snapshots", bytes(all.volume_bytes)],
-                  ["Files", bytes(all.file_bytes)],
-                  ["Objects", bytes(all.object_bytes)],
-                  ["Backups", bytes(all.backup_bytes)],
-                ]}
+                {{
+                  Quota: quota ? bytes(quota) : "None",
+                  Reserved: bytes(size + files_size),
+                  "Volumes and snapshots": bytes(all.volume_bytes),
+                  Files: bytes(all.file_bytes),
+                  Objects: bytes(all.object_bytes),
+                  Backups: bytes(all.backup_bytes),
+                }}
               </Figures>
               {all.warnings.map((warning) => (
                 <Notice key={warning} tone="warn">
@@ -78,7 +78,9 @@ export function ProjectPage({ name }: { name: string }) {
 function Keys({ project }: { project: string }) {
   const needs = useOwnerRole();
   const users = useLive(["projects", project, "s3-users"], [], () =>
-    everything(({ params }) => api.GET("/projects/{name}/s3-users", { params: { ...params, path: { name: project } } })),
+    everything(({ params }) =>
+      api.GET("/projects/{name}/s3-users", { params: { ...params, path: { name: project } } }),
+    ),
   );
   const keysOf = (user: User) =>
     user.keys.map(({ access_key }) => (
@@ -176,7 +178,9 @@ function Backups({ project }: { project: string }) {
   return (
     <Panel title="Backups">
       <Loaded query={backups}>
-        {(rows) => <Table label="Backups" columns={columns} rows={rows} rowKey={rowKey} empty={<Empty title="No backups" />} />}
+        {(rows) => (
+          <Table label="Backups" columns={columns} rows={rows} rowKey={rowKey} empty={<Empty title="No backups" />} />
+        )}
       </Loaded>
       {restores.data && restores.data.length > 0 && (
         <Table label="Restores" columns={RESTORE_COLUMNS} rows={restores.data} rowKey={({ id }) => id} empty={null} />
@@ -201,7 +205,11 @@ function Restore({ project, backup }: { project: string; backup: Backup }) {
         return `Restoring ${backup.volume}.`;
       }}
     >
-      <TextField label={isDirectory ? "New directory" : "New name"} hint="Nothing that exists is replaced." {...field} />
+      <TextField
+        label={isDirectory ? "New directory" : "New name"}
+        hint="Nothing that exists is replaced."
+        {...field}
+      />
     </ActionDialog>
   );
 }
