@@ -1,6 +1,7 @@
 // The event log and the audit trail, newest first. Each page of the log has its URL.
 
 import { keepPreviousData } from "@tanstack/react-query";
+import { Link } from "wouter";
 import { type Schemas, api, call, useLive } from "../api/client";
 import { readDeeds } from "../api/deeds";
 import { type Deeds, auditSentence } from "../lib/audit";
@@ -16,6 +17,7 @@ import { Explanation } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel, Tabs } from "../ui/layout";
 import { State } from "../ui/states";
 import { type Columns, Table } from "../ui/Table";
+import { AuditSearch, useAuditSearch } from "./AuditSearch";
 import { AuditSyslog } from "./AuditSyslog";
 
 type Event = Schemas["Event"];
@@ -23,13 +25,18 @@ type Event = Schemas["Event"];
 const PAGE_SIZE = 100;
 /** The code of a change that was made. */
 const DONE = "API-1001";
+const HOST_KEY = /(?<=host “)[0-9a-f]{64}/;
 
 function columnsOf(audit: boolean, deeds: Deeds): Columns<Event> {
   return [
     {
       title: "Time",
       width: 180,
-      cell: (event) => <span className="figure muted">{dateTime(event.wall_ns / 1e9)}</span>,
+      cell: ({ number, wall_ns }) => (
+        <Link className="figure" href={`${audit ? "/audit" : "/events"}?entry=${number}`}>
+          {dateTime(wall_ns / 1e9)}
+        </Link>
+      ),
     },
     audit
       ? { title: "User", width: 170, cell: ({ user }) => user }
@@ -57,7 +64,7 @@ function Change({ event, deeds }: { event: Event; deeds: Deeds }) {
   const { text, origin, outcome } = auditSentence(event.audit ?? event.text, isDone, quantity, deeds);
   return (
     <>
-      <p>{text}</p>
+      <p>{HOST_KEY.test(text) ? <WithHostName text={text} /> : text}</p>
       {outcome && (
         <p className={isDone ? undefined : "failure"}>
           {isDone ? <strong>{sentence(outcome)}</strong> : sentence(outcome)}
@@ -71,11 +78,20 @@ function Change({ event, deeds }: { event: Event; deeds: Deeds }) {
   );
 }
 
+/** A request names a host by its key, because names may repeat. */
+function WithHostName({ text }: { text: string }) {
+  const nodes = useLive(["security"], ["events"], () => call(api.GET("/security"))).data?.nodes;
+  return text.replace(HOST_KEY, (key) => nodes?.find((node) => node.key === key)?.name ?? key.slice(0, 16));
+}
+
 export function Events({ audit }: { audit: boolean }) {
   const [severity] = useChoice("severity", ["all", "warning", "error"]);
   const code = useParameter("code").trim().toUpperCase() || undefined;
   const cursor = useParameter("before") || undefined;
-  const query = { audit, severity: severity === "all" ? undefined : severity, code, cursor, limit: PAGE_SIZE };
+  const number = Number(useParameter("entry")) || undefined;
+  const search = useAuditSearch();
+  const filter = { severity: severity === "all" ? undefined : severity, code, number, ...(audit && search) };
+  const query = { audit, ...filter, cursor, limit: PAGE_SIZE };
   const read = async () => {
     const deeds: Deeds = audit ? await readDeeds() : {};
     return { ...(await call(api.GET("/events", { params: { query } }))), deeds };
@@ -83,19 +99,23 @@ export function Events({ audit }: { audit: boolean }) {
   const events = useLive(["events", query], cursor ? [] : ["events"], read, { placeholderData: keepPreviousData });
   const next = events.data?.next_cursor;
   const turn = (before: string) => setParameters({ before }, { replace: false });
-  const isFiltered = Boolean(query.severity ?? code ?? cursor);
+  const isFiltered = Boolean(cursor) || Object.values(filter).some(Boolean);
   const empty = (
     <Empty title={isFiltered ? "No event matches" : audit ? "No changes yet" : "No events yet"}>
       {next
         ? "Older events may match."
-        : audit && "Every change that is made through the API, the console or the command line is recorded here."}
+        : audit && isFiltered
+          ? "Give the whole name of an object or a user."
+          : audit && "Every change that is made through the API, the console or the command line is recorded here."}
     </Empty>
   );
   return (
     <Page title="Events and audit">
       <Tabs label="Logs" tabs={{ "/events": "Events", "/audit": "Audit" }} />
+      {audit && !number && <AuditSearch />}
       <div className="row">
-        {!audit && (
+        {number && <Link href={audit ? "/audit" : "/events"}>All entries</Link>}
+        {!audit && !number && (
           <>
             <Search name="code" label="Code, such as MDS-1001" resets="before" />
             <Segments

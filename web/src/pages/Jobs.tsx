@@ -118,7 +118,7 @@ export function Jobs() {
       <Panel>
         <Loaded query={useJobs(false)}>
           {(jobs) => {
-            const rows = jobs.filter(isShown).sort((a, b) => b.id - a.id);
+            const rows = jobs.filter(isShown).sort((a, b) => b.created_ns - a.created_ns || b.id - a.id);
             return <Table label="Jobs" columns={COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />;
           }}
         </Loaded>

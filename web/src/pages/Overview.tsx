@@ -2,14 +2,14 @@
 
 import { Link } from "wouter";
 import { type Schemas, api, call, useError, useLive } from "../api/client";
-import { useAlerts, useCluster, useExplanation, useJobs } from "../api/queries";
+import { GAUGE_PERIOD_MS, useAlerts, useCluster, useExplanation, useJobs } from "../api/queries";
 import { Performance } from "../charts/Performance";
 import { clock } from "../lib/browser";
 import { bytes, capitalize, count, dateTime, duration, plural } from "../lib/format";
 import { useStore } from "../lib/store";
 import { ChunkStates } from "../ui/ChunkStates";
 import { ClusterHealth } from "../ui/ClusterHealth";
-import { Badge, Figures, Meter, When } from "../ui/display";
+import { Badge, Copyable, Figures, Meter, When } from "../ui/display";
 import { Finding, Prose } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
 import { State } from "../ui/states";
@@ -44,27 +44,35 @@ export function Overview() {
 }
 
 function Health() {
-  const query = useCluster();
+  const read = () => call(api.GET("/cluster/health"));
+  const query = useLive(["health"], ["cluster", "servers", "volumes"], read, { refetchInterval: GAUGE_PERIOD_MS });
   // Without the metadata servers the last known health says nothing, but the explanation still helps.
   const isUnknown = useError(query) !== null;
   const explanation = useExplanation().data;
-  const cluster = isUnknown ? undefined : query.data;
-  if (!cluster && !isUnknown) return <Loaded query={query}>{() => null}</Loaded>;
+  const cluster = useCluster().data;
+  const health = isUnknown ? undefined : query.data;
+  if (!health && !isUnknown) return <Loaded query={query}>{() => null}</Loaded>;
   const [worst, ...others] = explanation?.findings ?? [];
   return (
     <div className="body stack spread">
       <div className="stack tight">
         <p className="headline" role="status">
-          <ClusterHealth health={cluster?.health ?? "unknown"} findings={explanation?.findings} />
+          <ClusterHealth health={health?.state ?? "unknown"} />
         </p>
+        {health?.reason && <Verdict health={health} />}
         {worst ? (
-          <Finding finding={worst} folded />
+          <>
+            <p>
+              <State state={worst.severity} />
+            </p>
+            <Finding finding={worst} folded />
+          </>
         ) : isUnknown ? (
           <p className="muted">
             To see which servers answer, run <code>cairn explain</code> on a host of the cluster.
           </p>
         ) : (
-          <p className="muted">{cluster && explanation ? <Prose text={explanation.summary} /> : "\u00a0"}</p>
+          !health?.reason && <p className="muted">{explanation ? <Prose text={explanation.summary} /> : "\u00a0"}</p>
         )}
         {others.length > 0 && (
           <details>
@@ -77,8 +85,44 @@ function Health() {
           </details>
         )}
       </div>
-      {cluster && <Counts cluster={cluster} />}
+      {health && cluster && <Counts cluster={cluster} />}
     </div>
+  );
+}
+
+function Verdict({ health }: { health: Schemas["ClusterHealth"] }) {
+  const { reason, next_step: step, volumes_at_risk: named, volumes_unexamined_count: unexamined } = health;
+  const unnamed = health.volumes_at_risk_count - named.length;
+  return (
+    <>
+      <p>
+        <strong>{reason}.</strong>
+      </p>
+      {named.length > 0 && (
+        <p style={{ overflowWrap: "anywhere" }}>
+          Volumes at risk:{" "}
+          {named.map(({ name, health: state }, index) => (
+            <span key={name}>
+              {index > 0 && ", "}
+              <Link href={`/volumes/${encodeURIComponent(name)}`}>{name}</Link> ({state})
+            </span>
+          ))}
+          {unnamed > 0 && (
+            <>
+              , and <Link href="/volumes">{count(unnamed)} more</Link>
+            </>
+          )}
+          .
+        </p>
+      )}
+      {unexamined > 0 && <p className="muted">Not examined yet: {plural(unexamined, "volume")}.</p>}
+      {step && (
+        <div>
+          <p>Next step: {step.server == null ? step.text : <Link href={`/disks/${step.server}`}>{step.text}</Link>}.</p>
+          {step.server == null && <Copyable text={step.command} />}
+        </div>
+      )}
+    </>
   );
 }
 
@@ -133,7 +177,7 @@ function Capacity({ cluster }: { cluster: Cluster }) {
       <Figures>
         {{
           "Free for data": <span title="After replication and the reserve">{bytes(forecast?.allocatable_bytes)}</span>,
-          "Raw free": bytes(Math.max(0, capacity - used)),
+          "Raw free": bytes(cluster.free),
           Provisioned: (
             <span title="The sum of the sizes in the list of volumes">
               {bytes(cluster.provisioned_listed ?? cluster.provisioned)}

@@ -1,12 +1,8 @@
-// The health of the cluster, with its alerts taken into account.
+// The health of the cluster, as the server words it.
 
-import { useAlerts } from "../api/queries";
-import { overallHealth } from "../lib/health";
+import { Status } from "./display";
 import { State } from "./states";
 
-export function ClusterHealth({ health, findings = [] }: { health: string; findings?: { severity: string }[] }) {
-  const alerts = useAlerts();
-  const state = overallHealth(health, [...(alerts.data ?? []), ...findings]);
-  if (state === "healthy" && alerts.isLoading) return "\u00a0";
-  return <State state={state === "healthy" && alerts.error ? "unknown" : state} />;
+export function ClusterHealth({ health }: { health: string }) {
+  return health === "blocked" ? <Status tone="bad">Blocked</Status> : <State state={health} />;
 }

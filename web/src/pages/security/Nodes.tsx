@@ -4,7 +4,7 @@ import { type Schemas, api, call, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { count } from "../../lib/format";
+import { capitalize, count, dateTime } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Facts, Status, When } from "../../ui/display";
 import { Checkbox, useField } from "../../ui/fields";
@@ -14,6 +14,7 @@ import { useNewPassword } from "../access/Users";
 import { EditRights, describeAccess } from "./Rights";
 
 type Node = Schemas["ClusterNode"];
+type Invitation = Schemas["OpenInvitation"];
 type State = Schemas["LinkSecurity"];
 
 const PASSWORD_STATES: Record<string, string> = {
@@ -22,7 +23,7 @@ const PASSWORD_STATES: Record<string, string> = {
   disabled: "Disabled",
 };
 
-const shortKey = ({ key }: Node) => key.slice(0, 16);
+const shortKey = ({ key }: Node | Invitation) => key.slice(0, 16);
 
 const COLUMNS: Columns<Node> = [
   { title: "Host", cell: ({ name }) => name },
@@ -60,6 +61,26 @@ const COLUMNS: Columns<Node> = [
   },
 ];
 
+const INVITATION_COLUMNS: Columns<Invitation> = [
+  { title: "Invitation", cell: (invitation) => <code>{shortKey(invitation)}</code> },
+  { title: "Role", cell: ({ role }) => capitalize(role) },
+  { title: "Expires", width: 180, cell: ({ expires_ns }) => dateTime(expires_ns / 1e9) },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 150,
+    cell: (invitation) => (
+      <Action
+        needs="admin"
+        label={`Cancel invitation ${shortKey(invitation)}`}
+        dialog={<Uninvite invitation={invitation} />}
+      >
+        Cancel
+      </Action>
+    ),
+  },
+];
+
 export function Nodes() {
   const query = useLive(["security"], ["events"], () => call(api.GET("/security")), {
     refetchInterval: GAUGE_PERIOD_MS,
@@ -84,6 +105,15 @@ export function Nodes() {
             rowKey={({ key }) => key}
             empty={<Empty title="No host has registered its key" />}
           />
+          {state.invitations > 0 && (
+            <Table
+              label="Open invitations"
+              columns={INVITATION_COLUMNS}
+              rows={state.open_invitations ?? []}
+              rowKey={({ key }) => key}
+              empty={null}
+            />
+          )}
         </Panel>
       )}
     </Loaded>
@@ -164,6 +194,22 @@ function DisablePassword() {
       }}
     >
       <p>New hosts then need an invitation. Keep the password, because a recovery of the metadata may need it.</p>
+    </ActionDialog>
+  );
+}
+
+function Uninvite({ invitation }: { invitation: Invitation }) {
+  return (
+    <ActionDialog
+      title={`Cancel invitation ${shortKey(invitation)}`}
+      submit="Cancel the invitation"
+      command={cairn("node uninvite", [shortKey(invitation)])}
+      run={async () => {
+        await call(api.DELETE("/security/invitations/{key}", { params: { path: { key: invitation.key } } }));
+        return "Cancelled the invitation.";
+      }}
+    >
+      <p>Its token then admits no host.</p>
     </ActionDialog>
   );
 }
