@@ -215,6 +215,8 @@ pub fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     }
 }
 
+const FULL_PERCENT: u128 = 95;
+
 /// All results of [`health_word`].
 pub const HEALTH_WORDS: [&str; 5] = ["healthy", "degraded", "blocked", "failed", "unknown"];
 
@@ -224,11 +226,17 @@ pub fn health_word(stat: &ClusterStat) -> &'static str {
     match stat.health {
         ClusterHealth::Healthy | ClusterHealth::Degraded if is_io_waiting => "blocked",
         ClusterHealth::Healthy if stat.cs.iter().all(|cs| cs.state == CsState::Dropped) => "degraded",
+        ClusterHealth::Healthy if is_full(stat) => "degraded",
         ClusterHealth::Healthy => "healthy",
         ClusterHealth::Degraded => "degraded",
         ClusterHealth::Failed => "failed",
         ClusterHealth::Unknown => "unknown",
     }
+}
+
+/// True when new data is refused, or is about to be.
+pub fn is_full(stat: &ClusterStat) -> bool {
+    u128::from(stat.used) * 100 >= u128::from(stat.capacity.max(1)) * FULL_PERCENT
 }
 
 /// The raw bytes that are free on the chunk servers that serve.

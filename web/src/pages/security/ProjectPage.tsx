@@ -142,6 +142,8 @@ function RevokeKey({ project, accessKey }: { project: string; accessKey: string 
       submit="Revoke"
       loses="Programs with this key are refused at once."
       command={cairn("s3 key delete", [accessKey])}
+      // An access key is never used twice.
+      seen={[]}
       run={async () => {
         await call(api.DELETE("/projects/{name}/s3-keys/{access_key}", { params }));
         return `Revoked ${accessKey}.`;

@@ -1,7 +1,7 @@
 //! The one health of a cluster, with its reason. It has no memory, so it ends with its cause, unlike an alert.
 
 use super::VolumeHealth;
-use crate::cluster::{health_word, mds_label};
+use crate::cluster::{health_word, is_full, mds_label};
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use serde::Serialize;
@@ -93,6 +93,8 @@ fn reason(stat: &ClusterStat, state: &str) -> String {
         format!("Reads and writes are waiting on {}", chunks(stat.chunks.offline))
     } else if stat.chunks.blocked > 0 {
         format!("Writes are waiting on {}", chunks(stat.chunks.blocked))
+    } else if is_full(stat) {
+        "The cluster is full".to_owned()
     } else if let Some(why) = &stat.brake {
         format!("Automatic repair is suspended: {why}")
     } else if let Some(cs) = down_server(stat) {
@@ -119,6 +121,8 @@ fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
     } else if let Some(cs) = down_server(stat) {
         let text = format!("Bring {} on {} back", cs.cs, cs.location.host_name);
         NextStep { text, command: format!("cairn explain {}", cs.cs.0), server: Some(cs.cs.0) }
+    } else if is_full(stat) {
+        step("Delete data, or add a disk", "cairn space")
     } else if let Some(mds) = unhealthy_mds(stat) {
         step(&format!("Check {}", mds.mds), &format!("cairn explain {}", mds.mds.0))
     } else if stat.chunks.replicating > 0 {

@@ -126,14 +126,18 @@ impl User<'_> {
         Ok(())
     }
 
-    /// Takes a snapshot, writes, and keeps up to two snapshots. With none, the volume becomes plain again.
+    /// Takes a snapshot, writes, and keeps up to two snapshots. With none, the volume becomes plain again, unless it
+    /// was compressed.
     async fn rotate_volume(&mut self) -> Result<(), Error> {
         let volume = self.cluster.volume(VOLUME).await?.volume;
+        if below(3) == 0 {
+            self.cluster.call(crate::layers::set_compression(volume, below(3) > 0)).await?;
+        }
         let name = format!("point{}", self.step);
         self.cluster.create_snapshots(&[volume], &name).await?;
         self.history.volume_snapshots.insert(name, self.history.volume_byte);
         let open = self.cluster.open(ChainOf::Volume(volume), false).await?;
-        open.run(BlockOp::Write { offset: 0, data: Buf::copy_from(&[self.step; BLOCK_SIZE]), fua: true }).await?;
+        open.run(BlockOp::Write { offset: 0, data: Buf::copy_from(&[self.step; 4 * BLOCK_SIZE]), fua: true }).await?;
         open.close().await?;
         self.history.volume_byte = self.step;
         for old in self.cluster.snapshots(Some(volume)).await?.iter().rev().skip(below(3) as usize) {
