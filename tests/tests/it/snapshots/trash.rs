@@ -212,7 +212,7 @@ fn a_token_for_one_tag_has_its_own_trash_in_the_api() {
     assert!(own.get(&format!("/volumes/{id}")).expect_problem(404, "not_found").contains("in the trash"));
     let [entry] = &own.list("/trash")[..] else { panic!("one volume is expected") };
     assert_eq!(json!([entry["id"], entry["name"], entry["snapshots"]]), json!([id, "binned", 2]));
-    assert_eq!(own.list("/usage?tag=bin")[0]["allocated"], entry["allocated"]);
+    assert_eq!(own.list("/usage?tag=bin")[0]["provisioned"], MIB, "the trash is billed");
     let page = crate::metrics::page_with(&admin, "cairn_trash_volumes");
     let gauge = |name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
     assert_eq!(gauge("cairn_trash_volumes"), Some(1.0));

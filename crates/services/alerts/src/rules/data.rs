@@ -213,12 +213,13 @@ pub(super) fn project_quota(view: &View) -> Vec<Condition> {
     let condition = |project: &cairn_admin::projects::Project| {
         let quota = project.quota.filter(|quota| project.used() >= quota - quota / 10)?;
         let name = &project.name;
+        let doubled_gib = quota.div_ceil(1 << 29);
         let [used, quota] = [project.used(), quota].map(cairn_types::format_size);
         let cause = format!("It has reserved or stores {used}, and its quota is {quota}.");
         let finding =
             Finding::new(Warning, cause, "At the quota, it gets no new volumes, snapshots, files or objects.")
                 .run(format!("cairn project show {name}"), "See what it stores")
-                .run(format!("cairn project set {name} --quota SIZE"), "Raise the quota");
+                .run(format!("cairn project set {name} --quota {doubled_gib}G"), "Raise the quota");
         let summary = format!("Project {name} has nearly used up its quota");
         Some(Condition::new(crate::Subject::Project(name.clone()), summary, finding))
     };

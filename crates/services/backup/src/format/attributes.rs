@@ -108,8 +108,8 @@ pub(crate) mod tests {
     fn compression_is_kept_with_replicas_and_with_an_encoding() {
         for bytes in [[3, 2, 0, 0x80, 1, 0, 26], [3, 2, 4, 0x82, 1, 0, 26]] {
             let decoded = StorageAttributes::decode(bytes).unwrap();
-            assert_eq!(decoded.compression, Compression::Zstd);
-            assert_eq!(StorageAttributes::from_pairs(&decoded.pairs()).unwrap().encode(), bytes);
+            assert!(decoded.pairs().contains(&("compression".into(), "zstd".into())));
+            assert_eq!(decoded.encode(), bytes);
         }
     }
 

@@ -173,7 +173,7 @@ async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCo
 /// Changes the caller's own password. All sessions that were opened with the old one end.
 #[utoipa::path(put, path = "/session/password", tag = "session", request_body = PasswordChange,
     responses((status = 204)),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().login(rules::Login::Changes)
+    extensions(("x-cairn" = json!(Rules::NONE.for_customers().login(rules::Login::Changes)
         .deed("change", "their own password")))))]
 async fn change_password(
     Viewer(caller): Viewer,
