@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 /// The name of the attribute, and its key among the [`Qos`](super::qos::Qos) settings.
 pub const COMPRESSION: &str = "compression";
-/// A smaller file is compressed only as part of a pack, because a layer of its own would cost what it saves.
-pub const COMPRESSED_FILE_SIZE_MIN: u64 = 256 << 10;
+/// A smaller file is compressed only as part of a pack. No size lies between the two ways.
+pub const COMPRESSED_FILE_SIZE_MIN: u64 = super::small_files::PACKED_SIZE_MAX + 1;
 
 /// How data is compressed when it is sealed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Largest file that is stored in a pack, in bytes.
 pub const PACKED_SIZE_MAX: u64 = 64 << 10;
-/// The same for a file whose close is deferred, from [`WIDE_BATCHES`] on.
+/// The same for a file that is compressed or whose close is deferred, from [`WIDE_BATCHES`] on.
 pub const LARGE_PACKED_SIZE_MAX: u64 = 1 << 20;
 /// From this level on, a batch can have renames and records above [`PACKED_SIZE_MAX`].
 pub const WIDE_BATCHES: Level = Level(7);
@@ -54,6 +54,11 @@ pub struct StorageClass {
 }
 
 impl StorageClass {
+    /// True if the packs of this class are compressed.
+    pub fn is_compressed(self) -> bool {
+        self.encoding.is_some_and(|encoding| encoding.compression.is_on())
+    }
+
     /// A number that differs between classes.
     pub fn key(self) -> u64 {
         let [data, parity] = self.encoding.map_or([0, 0], Encoding::to_bytes);

@@ -70,7 +70,7 @@ type Later = Box<dyn FnOnce()>;
 struct Shared {
     inner: Rc<ClientBackend>,
     options: Options,
-    /// The level that batches may use. Only an asynchronous mount has use for a higher one, and asks for it.
+    /// The level that batches may use.
     level: Cell<Level>,
     names: RefCell<names::KernelNames>,
     /// The files that were last described as [`cairn_wire::mds::small_files::Content::Unsized`].
@@ -129,9 +129,7 @@ impl SmallFiles {
         });
         shared.inner.on_session_end(Box::new(move || ended.upgrade().iter().for_each(Shared::session_ended)));
         runtime::spawn(start(Rc::downgrade(&shared), shared.inner.cluster().clone()));
-        if shared.options.async_metadata {
-            runtime::spawn(follow_level(Rc::downgrade(&shared), shared.inner.cluster().clone()));
-        }
+        runtime::spawn(follow_level(Rc::downgrade(&shared), shared.inner.cluster().clone()));
         Rc::new(Self(shared))
     }
 }

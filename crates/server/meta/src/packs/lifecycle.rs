@@ -171,7 +171,9 @@ impl PackHandler<'_> {
         };
         let must_go = row.is_mixed || (garbage > 0 && self.upkeep.damage.has_losses() && is_damaged());
         let is_wasteful = must_go || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
-        let is_full = row.end + record_size_max(packed_size_max(self.tx.level())) > inode.size;
+        // A pack that waits for its next writer is not compressed, so one of such a class is closed early.
+        let is_full = row.end + record_size_max(packed_size_max(self.tx.level())) > inode.size
+            || (row.class.is_compressed() && row.end >= inode.size / 8);
         let has_job = row.job.is_some_and(|job| jobs::is_unfinished(self.tx, &self.sessions, job));
         if is_wasteful && !has_job && !config::on_hold(self.tx) {
             row.job = Some(self.jobs().queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));

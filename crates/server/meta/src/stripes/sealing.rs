@@ -91,6 +91,7 @@ impl StripeHandler<'_> {
         let is_running = job.info.state == JobState::Running;
         if again || !is_running {
             job.info.kind = JobKind::Seal { volume, effort: effort.max(before) };
+            job.info.subject = files::owner_name(self.tx, volume);
             job.again = is_running;
             self.jobs().put_job(&job);
         }
