@@ -48,6 +48,9 @@ export const hasFocus = new Store(document.hasFocus());
 addEventListener("focus", () => hasFocus.set(true));
 addEventListener("blur", () => hasFocus.set(false));
 
+export const windowWidth = new Store(innerWidth);
+addEventListener("resize", () => windowWidth.set(innerWidth));
+
 /** Unix seconds, for ages such as "5 min ago". */
 export const clock = new Store(Date.now() / 1000);
 setInterval(() => clock.set(Date.now() / 1000), 5000);

@@ -1,7 +1,7 @@
 // Tables. `VirtualTable` draws only the rows in view.
 
-import { type Key, type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from "react";
-import { Button } from "./Button";
+import { type CSSProperties, type Key, type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from "react";
+import { Button, classes } from "./Button";
 
 export interface Column<T> {
   title: string;
@@ -153,8 +153,14 @@ function Head<T>({ columns }: { columns: Column<T>[] }) {
 }
 
 function cells<T>(columns: Column<T>[], row: T): ReactNode {
-  return columns.map(({ title, kind, cell }) => (
-    <td key={title} className={kind} data-label={title} onMouseEnter={kind ? undefined : revealClippedText}>
+  return columns.map(({ title, kind, width, cell }) => (
+    <td
+      key={title}
+      className={classes(kind, width === undefined && "flexible")}
+      style={{ "--width": width && `${width}px` } as CSSProperties}
+      data-label={title}
+      onMouseEnter={kind ? undefined : revealClippedText}
+    >
       {cell(row)}
     </td>
   ));

@@ -7,8 +7,9 @@ import { api, call, live, messageOf } from "../../api/client";
 import { GAUGE_PERIOD_MS, clientUrl, useClients, volumeUrl } from "../../api/queries";
 import { useSeesCluster } from "../../api/session";
 import { useRateColumns } from "../../charts/rates";
-import { setParameters, useChoice, useParameter, useSettled } from "../../lib/browser";
+import { setParameters, useChoice, useParameter, useSettled, windowWidth } from "../../lib/browser";
 import { bytes, listText, parseList, plural } from "../../lib/format";
+import { useStore } from "../../lib/store";
 import { Button } from "../../ui/Button";
 import { Action, toast } from "../../ui/dialogs";
 import { None, When } from "../../ui/display";
@@ -152,6 +153,10 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
   const clients = new Map(useClients().data?.map((client) => [client.id, client]));
   const seesCluster = useSeesCluster();
   const rates = useRateColumns<Volume>("volume", ({ id }) => id);
+  // Columns give way to the name, which needs 250 pixels for 60 characters.
+  const width = useStore(windowWidth);
+  const isMedium = width >= 1200;
+  const isWide = width >= 1440;
   const by = (key: Sort) => {
     const isDescending = key === sort ? order === "asc" : key !== "name";
     return {
@@ -160,12 +165,28 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
     };
   };
   return [
-    { title: "Name", sort: by("name"), cell: ({ id, name }) => <Link href={volumeUrl(id)}>{name}</Link> },
+    {
+      title: "Name",
+      sort: by("name"),
+      width: width < 1700 ? 270 : undefined,
+      cell: ({ id, name }) => (
+        <div className="two-lines" title={name}>
+          <Link href={volumeUrl(id)}>{name}</Link>
+        </div>
+      ),
+    },
     { title: "Health", width: 96, cell: ({ health }) => <Health health={health} /> },
     { title: "Size", sort: by("size"), width: 76, kind: "number", cell: ({ size }) => bytes(size) },
-    { title: "Used", width: 92, kind: "number", cell: ({ used }) => <Used bytes={used} /> },
-    { title: "Replicas", width: 84, cell: ({ replicas, encoding }) => encoding ?? replicas },
-    { title: "Tags", cell: ({ tags }) => <Tags tags={tags} /> },
+    isMedium && { title: "Used", width: 92, kind: "number", cell: ({ used }) => <Used bytes={used} /> },
+    isWide && { title: "Replicas", width: 84, cell: ({ replicas, encoding }) => encoding ?? replicas },
+    {
+      title: "Tags",
+      cell: ({ tags }) => (
+        <div className="two-lines" title={Object.entries(tags).map(tagText).join(", ")}>
+          <Tags tags={tags} />
+        </div>
+      ),
+    },
     {
       title: "In use by",
       width: 104,
@@ -175,9 +196,9 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
         return holder ? `CL#${holder.client}` : <None />;
       },
     },
-    seesCluster && rates.iops,
-    seesCluster && rates.bandwidth,
-    {
+    seesCluster && isMedium && rates.iops,
+    seesCluster && isWide && rates.bandwidth,
+    (isMedium || sort === "created") && {
       title: "Created",
       sort: by("created"),
       width: 110,
@@ -187,9 +208,11 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
   ];
 }
 
-/** Each tag leads to the volumes that have it. */
+/** Each tag leads to the volumes that have it. Those of users come before Cairn's own. */
 export function Tags({ tags }: { tags: Volume["tags"] }) {
+  const rank = ([key]: [string, string]) => Number(key.startsWith("cairn."));
   return Object.entries(tags)
+    .sort((a, b) => rank(a) - rank(b))
     .map(tagText)
     .map((tag) => (
       <Link key={tag} className="badge" href={`/volumes?${new URLSearchParams({ tag: listText([tag]) })}`}>
