@@ -3,7 +3,7 @@
 import { type Query, QueryClient, type UseQueryOptions, useQuery } from "@tanstack/react-query";
 import createClient from "openapi-fetch";
 import { useState } from "react";
-import { sentence } from "../lib/format";
+import { errorText, sentence } from "../lib/format";
 import { ROOT } from "../lib/root";
 import { Store } from "../lib/store";
 import { managedCluster } from "./manager";
@@ -62,6 +62,9 @@ api.use({
 /** Counts the answers that asked for a login. */
 export const refusals = new Store(0);
 
+/** The jobs that the latest request for some has queued. */
+export const queuedJobs = new Store<Schemas["Job"][]>([]);
+
 /** The body of a successful answer. Anything else throws an `ApiError`. */
 export async function call<T>(request: Promise<{ data?: T; error?: unknown; response: Response }>): Promise<T> {
   const { data, error, response } = await request.catch((failure: unknown) => {
@@ -69,6 +72,8 @@ export async function call<T>(request: Promise<{ data?: T; error?: unknown; resp
     const isTimeout = failure instanceof DOMException && failure.name === "TimeoutError";
     throw new ApiError(0, isTimeout ? "The request timed out." : "The management service did not answer.");
   });
+  if (response.status === 202 && data instanceof Object && "jobs" in data)
+    queuedJobs.set(data.jobs as Schemas["Job"][]);
   if (response.ok) return data as T;
   const problem = error as Partial<Schemas["Problem"]> | undefined;
   // Behind a proxy that has a password of its own, the server asks for a login with 403.
@@ -81,6 +86,7 @@ export async function call<T>(request: Promise<{ data?: T; error?: unknown; resp
 export const withNulls = (body: unknown) => JSON.stringify(body, (_, value: unknown) => value ?? null);
 
 export function messageOf(error: unknown): string {
+  if (error instanceof ApiError) return errorText(error.message);
   return sentence(error instanceof Error ? error.message : String(error));
 }
 
@@ -101,6 +107,27 @@ export async function everything<T>(
     cursor = page.next_cursor ?? undefined;
   } while (cursor);
   return items;
+}
+
+const LARGE_PAGE_REQUESTS_MAX = 10;
+
+/** Up to 10,000 items of a list that may have millions, from the cursor `start` on. */
+export async function largePage<T>(
+  get: (query: {
+    limit: number;
+    cursor?: string;
+  }) => Promise<{ data?: { items: T[]; next_cursor?: string | null }; response: Response }>,
+  start?: string,
+): Promise<{ items: T[]; next_cursor?: string }> {
+  const items: T[] = [];
+  let cursor = start;
+  for (let request = 0; request < LARGE_PAGE_REQUESTS_MAX; request++) {
+    const page = await call(get({ limit: PAGE_MAX, cursor }));
+    items.push(...page.items);
+    cursor = page.next_cursor ?? undefined;
+    if (!cursor) break;
+  }
+  return { items, next_cursor: cursor };
 }
 
 const RETRY_MS = 5000;
@@ -137,15 +164,17 @@ export const TOPICS = [
 ] as const;
 export type Topic = (typeof TOPICS)[number];
 
-type Options<T> = Pick<UseQueryOptions<T>, "refetchInterval" | "enabled" | "placeholderData">;
+type Options<T> = Pick<UseQueryOptions<T>, "refetchInterval" | "enabled" | "placeholderData" | "gcTime">;
 
 /** A query that is fetched again whenever the event stream reports a change in one of `topics`. */
 export function live<T>(key: unknown[], topics: Topic[], fetch: () => Promise<T>, options?: Options<T>) {
   return { queryKey: key, queryFn: fetch, meta: { topics }, ...options };
 }
 
+/** `isReadOnce` marks a query that neither an event nor a timer repeats. `Loaded` shows the age of its data. */
 export function useLive<T>(...query: Parameters<typeof live<T>>) {
-  return useQuery(live(...query));
+  const [, topics, , options] = query;
+  return { ...useQuery(live(...query)), isReadOnce: topics.length === 0 && options?.refetchInterval === undefined };
 }
 
 /** A query's error. A query without data forgets its error while it tries again, but the message must not flicker. */

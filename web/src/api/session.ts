@@ -1,6 +1,7 @@
 // Who is logged in. The session is an HttpOnly cookie, so scripts never hold a credential.
 
 import { createContext, useContext } from "react";
+import { Store } from "../lib/store";
 import { ApiError, type Schemas, api, call, queryClient } from "./client";
 
 export type Role = Schemas["Role"];
@@ -9,6 +10,9 @@ export type Session = Schemas["Session"];
 export const ROLES: Role[] = ["viewer", "operator", "admin"];
 
 export const SessionContext = createContext<Session | undefined>(undefined);
+
+/** Why the session has ended, for the login page. */
+export const logoutReason = new Store<string | undefined>(undefined);
 
 /** True if the user has this role or a higher one. */
 export function useMay(role: Role): boolean {
@@ -47,6 +51,7 @@ export async function logOut(): Promise<void> {
 
 /** Changes the user. Nothing that the previous one has read stays in memory. */
 async function adopt(session: Session | null): Promise<void> {
+  logoutReason.set(undefined);
   await queryClient.cancelQueries();
   queryClient.removeQueries({ predicate: ({ queryKey }) => queryKey[0] !== "session" });
   queryClient.setQueryData(["session"], session);

@@ -89,6 +89,20 @@ export function sentence(text: string): string {
   return capitalize(withLocalTimes(text)) + (/[.!?]$/.test(text) ? "" : ".");
 }
 
+/** Fields of the API that errors name. Other words in backquotes may be names, which must stay as they are. */
+const API_FIELD =
+  /`(encryption_key|failure_domain|full_every|redirect_uri|verify_every_seconds|(?:iops|bandwidth)_limit|chunk_size)`/g;
+
+/** An error of the server, which is written for a terminal, as a sentence for the page. */
+export function errorText(text: string): string {
+  const parts = text.replace(API_FIELD, (_, name: string) => `the ${name.replaceAll("_", " ")}`).split(/`([^`]*)`/);
+  const prose = (part: string) =>
+    part
+      .replace(/(^|[\s(])--([a-z][a-z-]*)/g, "$1the command line’s option “$2”")
+      .replace(/\b(\d+) ([a-z ]+)\(s\)/g, (_, number: string, noun: string) => plural(Number(number), noun));
+  return sentence(parts.map((part, index) => (index % 2 === 1 ? `“${part}”` : prose(part))).join(""));
+}
+
 /** Bytes from `10G`, `1.5 TiB` or `4096`; undefined for anything else. */
 export function parseSize(text: string): number | undefined {
   const match = /^(\d+(?:\.\d+)?)\s*(?:([KMGTP])(?:iB?|B)?|B)?$/i.exec(text.trim());
@@ -97,7 +111,7 @@ export function parseSize(text: string): number | undefined {
   return Number.isSafeInteger(size) ? size : undefined;
 }
 
-/** As `parseSize`, for a limit. A small number without a unit may be meant as gibibytes, so it is not read. */
+/** As `parseSize`, for what a person types. A small number without a unit may be meant as gibibytes, so it is not read. */
 export function parseQuota(text: string): number | undefined {
   const count = parseCount(text);
   return count && count < 2 ** 20 ? undefined : parseSize(text);
@@ -105,12 +119,12 @@ export function parseQuota(text: string): number | undefined {
 
 /** Bytes per second from text. `1Gb` may be meant as bits, so it is not read. */
 export function parseRate(text: string): number | undefined {
-  return text.trim().endsWith("b") ? undefined : parseSize(text);
+  return text.trim().endsWith("b") ? undefined : parseQuota(text);
 }
 
 /** A result, followed by the warnings of its response. */
 export function withWarnings(result: string, { warnings = [] }: { warnings?: string[] }): string {
-  return [result, ...warnings.map((warning) => `Warning: ${warning}.`)].join(" ");
+  return [result, ...warnings.map((warning) => `Warning: ${errorText(warning)}`)].join(" ");
 }
 
 /** A size without rounding, in the largest unit that divides it: the form for commands and input fields. */

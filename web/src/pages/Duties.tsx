@@ -4,7 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, everything, live } from "../api/client";
 import { GAUGE_PERIOD_MS } from "../api/queries";
 import { useSeesCluster } from "../api/session";
-import { sentence } from "../lib/format";
+import { errorText } from "../lib/format";
 import { None } from "../ui/display";
 import { Empty, Loaded, Panel } from "../ui/layout";
 import { State } from "../ui/states";
@@ -23,7 +23,7 @@ const COLUMNS: Columns<Duty> = [
     kind: "wrap",
     cell: ({ reason, last_error }) => {
       const error = reason ?? last_error;
-      return error ? sentence(error) : <None />;
+      return error ? errorText(error) : <None />;
     },
   },
 ];

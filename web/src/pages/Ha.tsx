@@ -4,7 +4,7 @@ import type { ReactNode } from "react";
 import { type Schemas, api, call, useLive } from "../api/client";
 import { seenAt } from "../api/seen";
 import { cairn, quote } from "../lib/command";
-import { bytes, capitalize, sentence } from "../lib/format";
+import { bytes, capitalize, errorText, sentence } from "../lib/format";
 import { Action, ActionDialog } from "../ui/dialogs";
 import { None, Status, type Tone } from "../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../ui/fields";
@@ -37,7 +37,7 @@ const GROUP_COLUMNS: Columns<Group> = [
         {resources.map(({ name, description, removing }) => (
           <p key={name}>{`${name}: ${description}${removing ? " (being removed)" : ""}`}</p>
         ))}
-        {error && <p className="muted">{sentence(error)}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
         {strays?.map(({ resource, node, state, description }) => (
           <p key={`${resource} ${node}`}>
             <Status tone={state === "running" ? "bad" : "warn"}>{description}</Status>

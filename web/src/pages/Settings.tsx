@@ -1,6 +1,7 @@
 // The cluster's configuration parameters, with their defaults.
 
 import { type Schemas, api, call, everything, useLive } from "../api/client";
+import { seenAt } from "../api/seen";
 import { useChoice, useParameter } from "../lib/browser";
 import { cairn } from "../lib/command";
 import { sentence } from "../lib/format";
@@ -121,8 +122,10 @@ function Change({ parameter }: { parameter: Parameter }) {
       submit="Save"
       blocked={(problem && "Enter a valid value.") || (value === parameter.value && "Nothing is changed yet.")}
       command={cairn("config set", [`${key}=${value ?? "VALUE"}${suffix}`])}
-      run={async (_, query) => {
-        await call(api.PATCH("/config", { params: { query }, body: { values: { [key]: value ?? parameter.value } } }));
+      seen={seenAt("/config", parameter, "key", "value")}
+      run={async (headers, query) => {
+        const body = { values: { [key]: value ?? parameter.value } };
+        await call(api.PATCH("/config", { params: { query }, body, headers }));
         return `Set ${key} to ${shown(value ?? parameter.value)}.`;
       }}
     >

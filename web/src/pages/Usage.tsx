@@ -18,7 +18,13 @@ const ROWS_MAX = 1000;
 const MONTHS_KEPT = 36;
 const GIB = 2 ** 30;
 
-const OF_VOLUMES = { volume: "By volume", tag: "By tag", tier: "By tier", project: "By project", template: "By template" };
+const OF_VOLUMES = {
+  volume: "By volume",
+  tag: "By tag",
+  tier: "By tier",
+  project: "By project",
+  template: "By template",
+};
 const OF_S3 = { user: "By S3 user", bucket: "By bucket" };
 
 const figure = (title: string, cell: (row: Row) => string): Column<Row> => ({ title, kind: "number", cell });
@@ -84,6 +90,8 @@ export function Usage() {
   const usage = useLive(["usage", query], [], read, { enabled: !problem });
   const download = () => {
     const request = api.GET("/usage/monthly/csv", { params: { query }, parseAs: "blob" });
+    // The present month grows, and the table must agree with the file.
+    void usage.refetch();
     void save(request).catch(messageOf).then(toast);
   };
   const actions = (

@@ -2,7 +2,7 @@
 
 import { type FormEvent, useEffect, useState } from "react";
 import { api, call, messageOf, queryClient, servedByManager } from "../api/client";
-import { logIn } from "../api/session";
+import { logIn, logoutReason } from "../api/session";
 import { startSso } from "../api/sso";
 import { ICON } from "../lib/root";
 import { useStore } from "../lib/store";
@@ -11,6 +11,7 @@ import { TextField, useField } from "../ui/fields";
 
 export function Login({ notice }: { notice?: string }) {
   const isManager = useStore(servedByManager);
+  const reason = useStore(logoutReason);
   const [chosen, setMethod] = useState<"password" | "token">("password");
   const method = isManager ? "token" : chosen;
   const [user, password, token] = [useField(""), useField(""), useField("")];
@@ -46,6 +47,11 @@ export function Login({ notice }: { notice?: string }) {
         <h1>{isManager ? "Log in to the manager" : "Log in to Cairn"}</h1>
       </div>
       <form className="panel stack" onSubmit={submit}>
+        {reason && (
+          <p role="status" className="notice">
+            {reason}
+          </p>
+        )}
         {provider && (
           <Button primary onClick={() => void startSso().catch((failure) => setError(messageOf(failure)))}>
             Log in with {provider}

@@ -5,9 +5,11 @@ import { type FormEvent, Fragment, type ReactNode, useEffect, useId, useRef, use
 import { ApiError, live, messageOf, refresh, useError } from "../api/client";
 import { type Precondition, type Seen, isChange, reread } from "../api/seen";
 import { type Role, useMay } from "../api/session";
+import { errorText } from "../lib/format";
 import { Store, useStore } from "../lib/store";
 import { Button, type ButtonProps, classes } from "./Button";
 import { Copyable, Notice } from "./display";
+import { StartedJobs } from "./StartedJobs";
 
 const TOAST_MS = 5000;
 
@@ -38,6 +40,7 @@ export function Overlays() {
     <>
       <Fragment key={dialog?.id}>{dialog?.content}</Fragment>
       <div className="toasts" role="status">
+        <StartedJobs onDone={toast} />
         {useStore(toasts).map(({ id, text }) => (
           <p key={id}>{text}</p>
         ))}
@@ -47,13 +50,14 @@ export function Overlays() {
 }
 
 interface ActionProps extends Omit<ButtonProps, "onClick"> {
-  /** The least role that may do this. Other users do not see the button. */
+  /** The least role that may do this. For other users the button is disabled. */
   needs: Role;
   dialog: ReactNode;
 }
 
 export function Action({ needs, dialog, ...button }: ActionProps) {
-  return useMay(needs) && <Button {...button} onClick={() => openDialog(dialog)} />;
+  const blocked = useMay(needs) ? button.blocked : `This needs the role ${needs}.`;
+  return <Button {...button} blocked={blocked} onClick={() => openDialog(dialog)} />;
 }
 
 interface DialogProps {
@@ -92,6 +96,20 @@ export function Dialog({ title, children, footer, onSubmit }: DialogProps) {
   );
 }
 
+/** Shows a result that has warnings in a dialog, which stays until it is read. It is what `run` returns. */
+export function reportWarnings(title: string, warnings: string[], result?: string): undefined {
+  openDialog(
+    <Dialog title={title}>
+      {result && <p>{result}</p>}
+      {warnings.map((text) => (
+        <Notice key={text} tone="warn">
+          {errorText(text)}
+        </Notice>
+      ))}
+    </Dialog>,
+  );
+}
+
 interface ActionDialogProps {
   title: string;
   /** The text of the button that carries the action out. */
@@ -121,7 +139,12 @@ function useChange(seen: ActionDialogProps["seen"]): { change: string | false; i
   const read = async (): Promise<Precondition> => (seen ? reread(seen) : {});
   const query = useQuery({ ...live(["seen", seen], [], read, { enabled: Boolean(seen) }), gcTime: 0, staleTime: 0 });
   const error = useError(query);
-  return { change: Boolean(seen) && isChange(error) && messageOf(error), isReading: query.isLoading };
+  const hasChanged = Boolean(seen) && isChange(error);
+  // Whoever looks again must find the present values, also on a page that does not follow them.
+  useEffect(() => {
+    if (hasChanged) refresh();
+  }, [hasChanged]);
+  return { change: hasChanged && messageOf(error), isReading: query.isLoading };
 }
 
 export function ActionDialog(props: ActionDialogProps) {
@@ -158,7 +181,7 @@ export function ActionDialog(props: ActionDialogProps) {
       if (current.get() !== dialog) {
         toast(`${title} failed. ${messageOf(failure)}`);
       } else if (failure instanceof ApiError && failure.needs === "confirm") {
-        setListed({ values, loss: messageOf(failure.message.replace(/; confirm with \S+$/, "")) });
+        setListed({ values, loss: errorText(failure.message.replace(/; confirm with \S+$/, "")) });
         setError(`Nothing was changed yet. ${submit} again to agree.`);
       } else {
         setError(messageOf(failure));

@@ -106,17 +106,27 @@ export function Fields({ children }: { children: ReactNode }) {
 
 const TYPING_PAUSE_MS = 150;
 
+interface SearchProps {
+  name: string;
+  label: string;
+  resets?: string;
+  /** Spaces around the text count, as they do in the key of an object. */
+  exact?: boolean;
+}
+
 /** A search box whose text is the URL's parameter `name`. Typing removes the parameter `resets`. */
-export function Search({ name, label, resets }: { name: string; label: string; resets?: string }) {
+export function Search({ name, label, resets, exact }: SearchProps) {
   const value = useParameter(name);
   const [draft, setDraft] = useState<string>();
+  const [typed, setTyped] = useState("");
   const timer = useRef<number>(undefined);
   useEffect(() => () => clearTimeout(timer.current), []);
   const type = (text: string) => {
     setDraft(text);
+    setTyped(text);
     clearTimeout(timer.current);
     timer.current = window.setTimeout(() => {
-      setParameters({ [name]: text, ...(resets && { [resets]: "" }) });
+      setParameters({ [name]: exact ? text : text.trim(), ...(resets && { [resets]: "" }) });
       setDraft(undefined);
     }, TYPING_PAUSE_MS);
   };
@@ -126,7 +136,7 @@ export function Search({ name, label, resets }: { name: string; label: string; r
       aria-label={label}
       placeholder={label}
       spellCheck={false}
-      value={draft ?? value}
+      value={draft ?? (!exact && typed.trim() === value ? typed : value)}
       onChange={(event) => type(event.target.value)}
     />
   );

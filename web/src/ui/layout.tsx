@@ -4,8 +4,9 @@ import type { UseQueryResult } from "@tanstack/react-query";
 import { type ReactNode, useEffect } from "react";
 import { Link, useLocation } from "wouter";
 import { ApiError, messageOf, useError } from "../api/client";
+import { useSeesCluster } from "../api/session";
 import { clock } from "../lib/browser";
-import { timeZone } from "../lib/format";
+import { dateTime, timeZone } from "../lib/format";
 import { useStore } from "../lib/store";
 import { Button } from "./Button";
 
@@ -115,8 +116,30 @@ export function dataOf<T>(query: UseQueryResult<T>): T | undefined {
 export function Loaded<T>({ query, children }: { query: UseQueryResult<T>; children: (data: T) => ReactNode }) {
   const data = dataOf(query);
   const error = useError(query);
-  if (data !== undefined) return children(data);
-  return error ? <Failure error={error} retry={query.refetch} /> : <Skeleton />;
+  const seesCluster = useSeesCluster();
+  if (data !== undefined) {
+    return (
+      <>
+        {"isReadOnce" in query && query.isReadOnce === true && <Age query={query} />}
+        {children(data)}
+      </>
+    );
+  }
+  if (error) return <Failure error={error} retry={query.refetch} />;
+  if (seesCluster || query.isEnabled) return <Skeleton />;
+  return <Empty title="Not available to you">Your access is limited to a project or a tag.</Empty>;
+}
+
+function Age({ query: { dataUpdatedAt, error, isFetching, refetch } }: { query: UseQueryResult }) {
+  return (
+    <div className="age row">
+      {error && <span className="failure">{messageOf(error)}</span>}
+      {dataUpdatedAt > 0 && <span className="muted">As of {dateTime(dataUpdatedAt / 1000)}</span>}
+      <Button quiet blocked={isFetching && "It is being read."} onClick={() => void refetch()}>
+        Refresh
+      </Button>
+    </div>
+  );
 }
 
 /** The page of one item while the item is loading or missing. */

@@ -11,15 +11,25 @@ import { Copyable, None, When } from "../../ui/display";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { AccessTabs, RoleField, TITLE, useUsers } from "./shared";
+import { AccessTabs, ProjectField, RoleField, TITLE, useUsers } from "./shared";
 
 type Token = Schemas["Token"];
 
 const LIFETIME_DAYS = ["1", "7", "30", "90", "365"];
 
 const COLUMNS: Columns<Token> = [
-  { title: "Name", cell: ({ name }) => name },
-  { title: "Id", width: 160, cell: ({ id }) => <code>{id}</code> },
+  {
+    title: "Name",
+    kind: "wrap",
+    cell: ({ name, id }) => (
+      <>
+        {name}
+        <p className="muted">
+          <code>{id}</code>
+        </p>
+      </>
+    ),
+  },
   { title: "User", width: 120, cell: ({ user }) => user ?? <None /> },
   { title: "Role", width: 90, cell: ({ role }) => role },
   { title: "Volumes", cell: ({ tag }) => (tag ? <span className="badge">{tag}</span> : <None>All</None>) },
@@ -84,7 +94,14 @@ function CreateToken() {
   const [name, tag, days, owner] = [useField(""), useField(""), useField(""), useField("")];
   const role = useField<Role>("viewer");
   const [keysText, templatesText] = [useField(""), useField("")];
-  const [keys, templates] = [keysText, templatesText].map((text) => (tag.value ? parseList(text.value) : []));
+  const project = useField("");
+  const ownTag = project.value ? "" : tag.value.trim();
+  const scope = project.value ? `cairn.project=${project.value}` : ownTag;
+  const tagError =
+    (ownTag.startsWith("cairn.project=") && "Choose the project from the list instead.") ||
+    (ownTag !== "" && !ownTag.includes("=") && "Enter the tag as KEY=VALUE, or choose a project.");
+  const [keys, templates] = [keysText, templatesText].map((text) => (scope ? parseList(text.value) : []));
+  const fallbackUse = project.value ? "Those of the project" : "None";
   const users = useUsers().data?.map((user) => user.name) ?? [];
   // By default a token belongs to the user who creates it, if that is a user.
   const self = useContext(SessionContext)?.user;
@@ -97,7 +114,7 @@ function CreateToken() {
       name: name.value,
       role: role.value,
       user,
-      tag: tag.value || undefined,
+      tag: scope || undefined,
       keys,
       templates,
       expires_in_seconds,
@@ -118,12 +135,14 @@ function CreateToken() {
       blocked={
         name.value === ""
           ? "Enter a name."
-          : role.value === "admin" && tag.value !== "" && "An admin token cannot be limited to a tag."
+          : tagError ||
+            (role.value === "admin" && scope !== "" && "An admin token cannot be limited to a project or a tag.")
       }
       command={cairn("token create", [name.value || "NAME"], {
         role: role.value,
         user,
-        tag: tag.value,
+        project: project.value,
+        tag: ownTag,
         key: keys,
         template: templates,
         "expires-in": days.value && `${days.value}d`,
@@ -139,14 +158,17 @@ function CreateToken() {
         />
       </Fields>
       <RoleField {...role} />
+      <ProjectField {...project} />
       <Fields>
-        <TextField label="Only volumes with the tag" placeholder="KEY=VALUE" {...tag} />
+        {!project.value && (
+          <TextField label="Only volumes with the tag" placeholder="KEY=VALUE" error={tagError} {...tag} />
+        )}
         <SelectField label="Expires" options={[["", "Never"], ...lifetimes]} {...days} />
       </Fields>
-      {tag.value !== "" && (
+      {scope !== "" && (
         <Fields>
-          <TextField label="Encryption keys that it may use" placeholder="None" {...keysText} />
-          <TextField label="Templates that it may use" placeholder="None" {...templatesText} />
+          <TextField label="Encryption keys that it may use" placeholder={fallbackUse} {...keysText} />
+          <TextField label="Templates that it may use" placeholder={fallbackUse} {...templatesText} />
         </Fields>
       )}
     </ActionDialog>

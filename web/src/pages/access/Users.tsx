@@ -3,18 +3,19 @@
 import { useContext } from "react";
 import { type Schemas, api, call } from "../../api/client";
 import { seenAt } from "../../api/seen";
-import { type Role, SessionContext } from "../../api/session";
+import { type Role, SessionContext, logoutReason } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge, None, When } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { ALLOWS, AccessTabs, RoleField, TITLE, useUsers } from "./shared";
+import { ALLOWS, AccessTabs, ProjectField, RoleField, TITLE, useUsers } from "./shared";
 
 type User = Schemas["User"];
 
 const PASSWORD_LENGTH_MIN = 8;
+const PASSWORD_CHANGED = "Your password is changed. Log in with the new one.";
 
 export function Users() {
   const self = useContext(SessionContext)?.user;
@@ -111,7 +112,7 @@ function CreateUser() {
     >
       <TextField label="Name" {...name} />
       <RoleField {...role} />
-      <TextField label="Project" hint="Limits the user to that project. Empty for the whole cluster." {...project} />
+      <ProjectField {...project} />
       {password.fields}
     </ActionDialog>
   );
@@ -121,14 +122,22 @@ function EditUser({ user: { name, role: before } }: { user: User }) {
   const role = useField<Role>(before);
   const password = useNewPassword("New password");
   const body = { role: role.value === before ? undefined : role.value, password: password.value || undefined };
+  const isSelf = useContext(SessionContext)?.user === name;
+  const hasOtherAdmin = useUsers().data?.some((other) => other.role === "admin" && other.name !== name);
+  const isLastAdmin = isSelf && before === "admin" && !hasOtherAdmin;
   return (
     <ActionDialog
       title={`Edit user ${name}`}
       submit="Save"
-      blocked={body.password ? password.problem : !body.role && "Nothing is changed yet."}
+      blocked={
+        (body.role && isLastAdmin && "You are the only admin. Make another user an admin first.") ||
+        (body.password ? password.problem : !body.role && "Nothing is changed yet.")
+      }
       command={cairn("user set", [name], { role: body.role, password: Boolean(body.password) })}
-      run={async () => {
-        await call(api.PATCH("/users/{name}", { params: { path: { name } }, body }));
+      seen={seenAt("/users", { name, role: before }, "name", "role")}
+      run={async (headers) => {
+        await call(api.PATCH("/users/{name}", { params: { path: { name } }, body, headers }));
+        if (isSelf && body.password) logoutReason.set(PASSWORD_CHANGED);
         return `Changed user ${name}.`;
       }}
     >
@@ -150,6 +159,7 @@ export function ChangeOwnPassword({ user }: { user: string }) {
       command={cairn("user set", [user], { password: true })}
       run={async () => {
         await call(api.PUT("/session/password", { body: { old_password: old.value, new_password: password.value } }));
+        logoutReason.set(PASSWORD_CHANGED);
         return "Changed your password.";
       }}
     >

@@ -4,6 +4,7 @@ import { api, everything, useLive } from "../../api/client";
 import { ROLES, type Role } from "../../api/session";
 import { type Bound, SelectField } from "../../ui/fields";
 import { Tabs } from "../../ui/layout";
+import { useProjects } from "../security/Projects";
 
 export const TITLE = "Users and tokens";
 
@@ -28,4 +29,9 @@ export const ALLOWS: Record<Role, string> = {
 
 export function RoleField(role: Bound<Role>) {
   return <SelectField label="Role" options={ROLES} hint={ALLOWS[role.value]} {...role} />;
+}
+
+export function ProjectField(project: Bound<string>) {
+  const names = useProjects().data?.map(({ name }) => name) ?? [];
+  return <SelectField label="Project" options={[["", "None: the whole cluster"], ...names]} {...project} />;
 }

@@ -1,14 +1,14 @@
 // Backups: the targets, their policies, and what one target holds.
 
-import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { Link } from "wouter";
-import { type Schemas, api, call, live } from "../../api/client";
+import { type Schemas, api, call, useLive } from "../../api/client";
+import { hasEnded, started } from "../../api/jobs";
 import { useJobs } from "../../api/queries";
 import { route, seenAt } from "../../api/seen";
 import { setParameters, useParameter } from "../../lib/browser";
 import { cairn } from "../../lib/command";
-import { bytes, capitalize, parseList, plural, sentence } from "../../lib/format";
+import { bytes, capitalize, errorText, parseList, plural } from "../../lib/format";
 import { Button } from "../../ui/Button";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge, None, Status } from "../../ui/display";
@@ -21,7 +21,7 @@ import { contentsUrl } from "./Contents";
 import { BackupCoverage } from "./Coverage";
 import { BackupPolicies } from "./Policies";
 import { RestoreFiles, RestoreObjects, type Subject, seenBackup } from "./restoreDialogs";
-import { RestoreGroup, VerifyAll } from "./several";
+import { RestoreGroup, VerifyAll, reportRestore } from "./several";
 import { useSources } from "./sources";
 import { EditTarget, Targets, useTargets } from "./Targets";
 
@@ -35,7 +35,9 @@ export function Backups() {
   const wanted = useParameter("target");
   const names = targets.data?.map(({ name }) => name) ?? [];
   const target = names.find((name) => name === wanted) ?? names[0];
-  const jobs = useJobs(true).data?.filter(({ kind }) => KINDS.includes(kind)) ?? [];
+  const allJobs = useJobs(false).data?.filter(({ kind }) => KINDS.includes(kind)) ?? [];
+  const jobs = allJobs.filter((job) => !hasEnded(job));
+  const ended = allJobs.filter(hasEnded).map(({ id }) => id);
   const actions = (
     <>
       <Action needs="admin" primary={!target} dialog={<EditTarget />}>
@@ -58,7 +60,7 @@ export function Backups() {
       )}
       <Targets query={targets} />
       {target && <BackupPolicies targets={names} />}
-      {target && <Stored key={target} target={target} targets={names} jobs={jobs.map(({ id }) => id).join()} />}
+      {target && <Stored key={target} target={target} targets={names} jobs={ended.join()} />}
       <BackupCoverage />
     </Page>
   );
@@ -72,7 +74,7 @@ const JOB_COLUMNS: Columns<Job> = [
     cell: ({ subject, error }) => (
       <>
         {subject}
-        {error && <p className="muted">{sentence(error)}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
       </>
     ),
   },
@@ -85,7 +87,7 @@ const kindOf = ({ kind, volume_id }: Backup) => kind ?? (volume_id === 0 ? "meta
 const hasEntries = ({ kind }: Backup) => kind === "directory" || kind === "bucket";
 
 function Source({ target, backup }: Subject) {
-  if (backup.error) return <Status tone="bad">{sentence(backup.error)}</Status>;
+  if (backup.error) return <Status tone="bad">{errorText(backup.error)}</Status>;
   return hasEntries(backup) ? <Link href={contentsUrl({ target, backup })}>{backup.volume}</Link> : backup.volume;
 }
 
@@ -115,7 +117,7 @@ function columnsOf(target: string): Columns<Backup> {
           {!!backup.vanished && (
             <p className="muted">{`Lacks ${plural(backup.vanished, "version")} deleted while it ran`}</p>
           )}
-          {backup.damage && !backup.error && <p className="failure">{sentence(backup.damage)}</p>}
+          {backup.damage && !backup.error && <p className="failure">{errorText(backup.damage)}</p>}
         </>
       ),
     },
@@ -157,12 +159,12 @@ function columnsOf(target: string): Columns<Backup> {
   ];
 }
 
-/** Each listing costs requests to the target, so it is read again only when the unfinished `jobs` change. */
+/** Each listing costs requests to the target, so it is read again only when the ended `jobs` change. */
 function Stored({ target, targets, jobs }: { target: string; targets: string[]; jobs: string }) {
   const [cursors, setCursors] = useState<string[]>([]);
   const params = { path: { name: target }, query: { cursor: cursors.at(-1), limit: 50 } };
   const read = () => call(api.GET("/backup-targets/{name}/backups", { params }));
-  const query = useQuery({ ...live(["backups", params, jobs], [], read), placeholderData: (last) => last });
+  const query = useLive(["backups", params, jobs], [], read, { placeholderData: (last) => last });
   const next = query.data?.next_cursor;
   const aside = (
     <>
@@ -214,7 +216,7 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
       run={async () => {
         const params = { path: { name: target.value } };
         const { jobs } = await call(api.POST("/backup-targets/{name}/backups", { params, body }));
-        return `Started ${plural(jobs.length, "backup")}.`;
+        return started(jobs, "backup");
       }}
     >
       <TextField label="Volumes" hint="Names, or VOLUME@SNAPSHOT. Up to 64 are cut at one instant." {...names} />
@@ -251,8 +253,8 @@ function Restore({ target, backup }: Subject) {
         salvage: salvage.value,
       })}
       run={async () => {
-        await call(api.POST("/backup-targets/{name}/restore", { params: { path: { name: target } }, body }));
-        return `Started to restore ${name.value}.`;
+        const params = { path: { name: target } };
+        return reportRestore(await call(api.POST("/backup-targets/{name}/restore", { params, body })));
       }}
     >
       <p>The backup becomes a new volume, with the tags and settings that it had. No existing volume is changed.</p>

@@ -119,7 +119,7 @@ function Bucket({ subject, parent }: Props) {
       {prefix ? "Restore this prefix" : "Restore this bucket"}
     </Action>
   );
-  const search = maySee && <Search name="prefix" label="Start of the keys" resets="cursor" />;
+  const search = maySee && <Search name="prefix" label="Start of the keys" resets="cursor" exact />;
   return (
     <Page title={subject.backup.id} parent={parent} actions={restore}>
       <Panel title={subject.backup.volume} aside={search}>

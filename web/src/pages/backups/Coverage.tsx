@@ -3,7 +3,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, everything, live } from "../../api/client";
 import { useMay } from "../../api/session";
-import { capitalize, sentence } from "../../lib/format";
+import { capitalize, errorText } from "../../lib/format";
 import { None, Status, type Tone } from "../../ui/display";
 import { Checkbox, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
@@ -47,8 +47,8 @@ const COLUMNS: Columns<Item> = [
     cell: ({ name, error, recovery_error }) => (
       <>
         {name}
-        {error && <p className="muted">{sentence(error)}</p>}
-        {recovery_error && <p className="muted">{sentence(recovery_error)}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
+        {recovery_error && <p className="muted">{errorText(recovery_error)}</p>}
       </>
     ),
   },
@@ -61,7 +61,12 @@ const COLUMNS: Columns<Item> = [
 
 /** It names directories, which viewers may not list. */
 export function BackupCoverage() {
-  return useMay("operator") && <CoveragePanel />;
+  if (useMay("operator")) return <CoveragePanel />;
+  return (
+    <Panel title="Coverage">
+      <Empty title="Not available to you">The coverage needs the role operator.</Empty>
+    </Panel>
+  );
 }
 
 function CoveragePanel() {

@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live, withNulls } from "../../api/client";
+import { started } from "../../api/jobs";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { parseCount, plural } from "../../lib/format";
@@ -143,7 +144,7 @@ function Run({ name }: { name: string }) {
       command={cairn("backup policy run", [name])}
       run={async () => {
         const { jobs } = await call(api.POST("/backup-policies/{name}/run", { params: { path: { name } } }));
-        return `Started ${plural(jobs.length, "backup")}.`;
+        return started(jobs, "backup");
       }}
     >
       <p>Each of its volumes, directories and buckets is backed up now, and expired backups are then deleted.</p>

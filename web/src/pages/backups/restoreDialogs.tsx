@@ -21,7 +21,7 @@ export const seenBackup = ({ target, backup }: Subject) =>
 async function restore({ target, backup }: Subject, fields: Schemas["NewRestore"], headers: Precondition) {
   const [params, body] = [{ path: { name: target } }, { ...fields, backups: [backup.id] }];
   const begun = await call(api.POST("/backup-targets/{name}/restore", { params, body, headers }));
-  return reportRestore(begun, "Started the restore. It is listed under Jobs.");
+  return reportRestore(begun);
 }
 
 interface FilesProps extends Subject {

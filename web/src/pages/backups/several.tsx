@@ -1,28 +1,19 @@
 // Dialogs that restore or verify several backups of a target.
 
 import { type Schemas, api, call } from "../../api/client";
+import { started } from "../../api/jobs";
 import { cairn } from "../../lib/command";
-import { parseList, plural, sentence } from "../../lib/format";
-import { ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
-import { Notice } from "../../ui/display";
+import { parseList, plural } from "../../lib/format";
+import { ActionDialog, reportWarnings } from "../../ui/dialogs";
 import { Fields, TextField, useField } from "../../ui/fields";
 
 const TIME = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d)?)?$/;
 
-/** Returns `result` for a toast, or shows it in a dialog with what the restore leaves out. */
-export function reportRestore({ skipped, warnings }: Schemas["Restoring"], result: string) {
-  if (skipped.length + warnings.length === 0) return result;
-  openDialog(
-    <Dialog title="Not everything is restored">
-      <p>{result}</p>
-      {[...skipped, ...warnings].map((text) => (
-        <Notice key={text} tone="warn">
-          {sentence(text)}
-        </Notice>
-      ))}
-    </Dialog>,
-  );
-  return undefined;
+/** Returns a sentence for a toast, or shows in a dialog what the restore leaves out. */
+export function reportRestore({ jobs, skipped, warnings }: Schemas["Restoring"]) {
+  if (skipped.length + warnings.length === 0) return started(jobs, "restore");
+  const result = `Started ${plural(jobs.length, "restore")}.`;
+  return reportWarnings("Not everything is restored", [...skipped, ...warnings], result);
 }
 
 export function RestoreGroup({ target }: { target: string }) {
@@ -49,7 +40,7 @@ export function RestoreGroup({ target }: { target: string }) {
       run={async () => {
         const params = { path: { name: target } };
         const begun = await call(api.POST("/backup-targets/{name}/restore", { params, body }));
-        return reportRestore(begun, `Started to restore ${plural(begun.jobs.length, "volume")}.`);
+        return reportRestore(begun);
       }}
     >
       <p>They come from the newest moment of which all have a backup. No existing volume is changed.</p>
@@ -74,7 +65,7 @@ export function VerifyAll({ target }: { target: string }) {
       run={async () => {
         const request = { params: { path: { name: target } }, body: { all: true } };
         const { jobs } = await call(api.POST("/backup-targets/{name}/verify", request));
-        return `Started ${plural(jobs.length, "verification")}. An alert reports any damage.`;
+        return `${started(jobs, "verification")} An alert reports any damage.`;
       }}
     >
       <p>The newest backup of every volume, directory and bucket is read from the target and checked.</p>

@@ -9,6 +9,7 @@ import { Notice } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import type { Volume } from "../volumes/dialogs";
 import { ConnectIscsi, ConnectNvme } from "./Connect";
+import { Unserved } from "./shared";
 import { type Step, runSteps } from "./steps";
 
 interface Request {
@@ -77,6 +78,7 @@ export function ExportVolume({ volume, exports }: { volume: Volume; exports?: Sc
           protect the other.
         </Notice>
       )}
+      <Unserved protocol={protocol.value} />
       {holder && (
         <Notice tone="warn">
           The volume is in use by {holder.purpose} on {holder.host}. Unless that shares it, I/O through this export

@@ -2,7 +2,7 @@
 
 import { Link } from "wouter";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
-import { bytes, plural, sentence } from "../../lib/format";
+import { bytes, errorText, plural } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
@@ -114,7 +114,7 @@ export function TargetPage({ name }: { name: string }) {
       cell: (row) => (
         <>
           <VolumeLink {...row} />
-          {row.error && <p className="muted">{sentence(row.error)}</p>}
+          {row.error && <p className="muted">{errorText(row.error)}</p>}
         </>
       ),
     },

@@ -2,14 +2,15 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import type { Seen } from "../../api/seen";
-import { cairn } from "../../lib/command";
+import { cairn, quote } from "../../lib/command";
 import { listText, parseList } from "../../lib/format";
-import { Action, ActionDialog } from "../../ui/dialogs";
+import { Action, ActionDialog, Dialog } from "../../ui/dialogs";
+import { Copyable } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { NfsClients } from "./NfsClients";
-import { ExportTabs, without } from "./shared";
+import { ExportTabs, Unserved, useServers, without } from "./shared";
 
 type Export = Schemas["NfsExport"];
 
@@ -29,6 +30,7 @@ function EditExport({ existing }: { existing?: Export }) {
     privileged_ports: privileged.value,
   };
   const body = { path: path.value, ...settings };
+  const isServed = useServers("nfs")?.length !== 0;
   const isNarrower = existing && without(existing.networks, body.networks).length > 0;
   return (
     <ActionDialog
@@ -49,6 +51,7 @@ function EditExport({ existing }: { existing?: Export }) {
         await (existing
           ? call(api.PATCH("/nfs/exports/{id}", { params: { path: { id: existing.id } }, body: settings, headers }))
           : call(api.POST("/nfs/exports", { body })));
+        if (!isServed) return `Saved the export of ${body.path}, but no NFS server is running.`;
         return existing ? `Changed the export of ${body.path}.` : `Exported ${body.path}.`;
       }}
     >
@@ -61,6 +64,7 @@ function EditExport({ existing }: { existing?: Export }) {
       <Checkbox label="Read-only" {...readOnly} />
       <Checkbox label="Map root to nobody" {...squash} />
       <Checkbox label="Accept only ports below 1024" {...privileged} />
+      <Unserved protocol="nfs" />
     </ActionDialog>
   );
 }
@@ -82,6 +86,32 @@ function RemoveExport(row: Export) {
   );
 }
 
+function Mount({ path, networks }: Export) {
+  const services = useLive(["services"], ["events"], () => everything((page) => api.GET("/services", page))).data;
+  const commandFor = (host: string) => {
+    const endpoint = services?.find((placed) => placed.service === "nfs" && placed.host === host)?.endpoint;
+    const [, address = host, port = "PORT"] = /^(?:\w+:\/\/)?(.+):(\d+)\/?$/.exec(endpoint ?? "") ?? [];
+    return `mount -t nfs -o port=${port} ${quote(`${address}:${path}`)} /mnt`;
+  };
+  const commands = useServers("nfs")?.map(commandFor) ?? [];
+  return (
+    <Dialog title={`Mount ${path}`}>
+      <p>
+        Run this as root{" "}
+        {networks.length > 0 ? `on a host in ${networks.join(" or ")}` : "on the server, with 127.0.0.1 as its address"}
+        .
+      </p>
+      <Unserved protocol="nfs" />
+      {commands.map((command) => (
+        <Copyable key={command} text={command} />
+      ))}
+      {commands.some((command) => command.includes("=PORT ")) && (
+        <p>PORT is 2049, unless the server was started with another.</p>
+      )}
+    </Dialog>
+  );
+}
+
 const COLUMNS: Columns<Export> = [
   { title: "Directory", cell: ({ path }) => <code>{path}</code> },
   { title: "Networks", cell: ({ networks }) => networks.join(", ") || "Loopback only" },
@@ -90,9 +120,12 @@ const COLUMNS: Columns<Export> = [
   {
     title: "Actions",
     kind: "actions",
-    width: 170,
+    width: 200,
     cell: (row) => (
       <>
+        <Action needs="viewer" label={`Mount ${row.path}`} dialog={<Mount {...row} />}>
+          Mount
+        </Action>
         <Action needs="operator" label={`Edit the export of ${row.path}`} dialog={<EditExport existing={row} />}>
           Edit
         </Action>
@@ -119,6 +152,7 @@ export function Nfs() {
   return (
     <Page title="Exports" actions={add}>
       <ExportTabs />
+      <Unserved protocol="nfs" />
       <Panel>
         <Loaded query={exports}>
           {(rows) => <Table label="NFS exports" columns={COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />}

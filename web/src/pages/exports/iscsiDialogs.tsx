@@ -9,7 +9,7 @@ import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { VolumeField } from "../volumes/VolumeField";
-import { OPEN_TO_ALL, without } from "./shared";
+import { OPEN_TO_ALL, Unserved, without } from "./shared";
 
 export type Target = Schemas["IscsiTarget"];
 
@@ -17,7 +17,7 @@ export const targetUrl = (name: string) => `/exports/iscsi/${encodeURIComponent(
 
 const at = (name: string) => ({ params: { path: { name } } });
 
-const seenTarget = (target: Target) =>
+export const seenTarget = (target: Target) =>
   seenAt(route`/iscsi/targets/${target.name}`, target, "iqn", "users", "allow", "insecure_allow_any");
 
 /** One of a target's two access rules. Emptying its list never switches it off: that would admit more, not fewer. */
@@ -58,7 +58,12 @@ export function EditTarget({ target }: { target?: Target }) {
   };
   const command = target
     ? cairn("iscsi set", [], { target: name, ...options, ...removals })
-    : cairn("iscsi create", [], { name: name || "NAME", ...options, "no-chap": !chap.isOn.value, "insecure-allow-any": any });
+    : cairn("iscsi create", [], {
+        name: name || "NAME",
+        ...options,
+        "no-chap": !chap.isOn.value,
+        "insecure-allow-any": any,
+      });
   const run = async (headers: Precondition) => {
     if (target) {
       const body = {
@@ -129,6 +134,7 @@ export function StartTarget({ name }: { name: string }) {
       }}
     >
       <p>The gateways will offer this target.</p>
+      <Unserved protocol="iscsi" />
     </ActionDialog>
   );
 }

@@ -9,7 +9,7 @@ import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { VolumeField } from "../volumes/VolumeField";
-import { OPEN_TO_ALL, without } from "./shared";
+import { OPEN_TO_ALL, Unserved, without } from "./shared";
 
 export type Subsystem = Schemas["NvmeSubsystem"];
 
@@ -17,7 +17,7 @@ export const subsystemUrl = (name: string) => `/exports/nvme/${encodeURIComponen
 
 const at = (name: string) => ({ params: { path: { name } } });
 
-const seenSubsystem = (subsystem: Subsystem, ...more: (keyof Subsystem)[]) =>
+export const seenSubsystem = (subsystem: Subsystem, ...more: (keyof Subsystem)[]) =>
   seenAt(route`/nvme/subsystems/${subsystem.name}`, subsystem, "serial", "hosts", "allow_any_host", ...more);
 
 /** Creates a subsystem, or changes who may use one. */
@@ -111,6 +111,7 @@ export function SetRunning({ subsystem }: { subsystem: Subsystem }) {
       }}
     >
       {running && <p>All gateways will serve this subsystem.</p>}
+      {running && <Unserved protocol="nvme" />}
     </ActionDialog>
   );
 }

@@ -1,7 +1,7 @@
 // The snapshots of directories, and the names in one of them.
 
 import { Link } from "wouter";
-import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { type Schemas, api, everything, largePage, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { useMay } from "../../api/session";
 import { useParameter } from "../../lib/browser";
@@ -10,7 +10,7 @@ import { Action } from "../../ui/dialogs";
 import { Badge, Notice, When } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { EntryTable, FileTabs, HexPath, PAGE_SIZE } from "./parts";
+import { EntryTable, FileTabs, HexPath } from "./parts";
 import { DeleteSnapshot, INEXACT, Restore, type Snapshot, TakeSnapshot } from "./snapshotDialogs";
 
 type Entry = Schemas["SnapshotFile"];
@@ -117,8 +117,14 @@ function Browser({ path, name }: { path: string; name: string }) {
 function Entries({ snapshot, file }: { snapshot: Snapshot; file: string }) {
   const { id, path, name } = snapshot;
   const cursor = useParameter("cursor");
-  const params = { path: { name }, query: { path, file_hex: file, cursor, limit: PAGE_SIZE } };
-  const read = () => call(api.GET("/directory-snapshots/{name}/files", { params }));
+  const read = () =>
+    largePage(
+      (page) =>
+        api.GET("/directory-snapshots/{name}/files", {
+          params: { path: { name }, query: { path, file_hex: file, ...page } },
+        }),
+      cursor,
+    );
   const actions = (entry: Entry) => (
     <Action
       needs="operator"

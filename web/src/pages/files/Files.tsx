@@ -2,15 +2,16 @@
 
 import { Fragment } from "react";
 import { Link } from "wouter";
-import { type Schemas, api, call, useLive } from "../../api/client";
+import { type Schemas, api, largePage, useLive } from "../../api/client";
 import { useMay } from "../../api/session";
 import { useParameter } from "../../lib/browser";
 import { bytes } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
 import { Figures } from "../../ui/display";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { EditQuota, useQuotas } from "../volumes/Quotas";
 import { CloneFile, EditAttributes, useAttributes } from "./dialogs";
-import { EntryTable, FileTabs, PAGE_SIZE } from "./parts";
+import { EntryTable, FileTabs } from "./parts";
 import { TakeSnapshot } from "./snapshotDialogs";
 
 type Entry = Schemas["FileEntry"];
@@ -32,7 +33,15 @@ export function Files() {
     </Action>
   );
   return (
-    <Page title="Files" actions={take}>
+    <Page
+      title="Files"
+      actions={
+        <>
+          <QuotaAction path={path} />
+          {take}
+        </>
+      }
+    >
       <FileTabs />
       <nav aria-label="Path" className="path">
         <Link href={urlOf("/")}>Root</Link>
@@ -50,6 +59,16 @@ export function Files() {
         {useMay("operator") ? <Entries names={names} /> : <Empty title="Only operators see the names of files" />}
       </Panel>
     </Page>
+  );
+}
+
+function QuotaAction({ path }: { path: string }) {
+  const quotas = useQuotas().data;
+  const dialog = <EditQuota existing={quotas?.find((quota) => quota.path === path)} at={path} />;
+  return (
+    <Action needs="operator" blocked={!quotas && "The quotas are still loading."} dialog={dialog}>
+      Quota
+    </Action>
   );
 }
 
@@ -76,7 +95,7 @@ function Attributes({ values }: { values: Record<string, string> }) {
 
 function Entries({ names }: { names: string[] }) {
   const [path, cursor] = [joined(names), useParameter("cursor")];
-  const read = () => call(api.GET("/files", { params: { query: { path, cursor, limit: PAGE_SIZE } } }));
+  const read = () => largePage((page) => api.GET("/files", { params: { query: { path, ...page } } }), cursor);
   const pathOf = ({ name }: Entry) => joined([...names, name]);
   return (
     <Loaded query={useLive(["files", path, cursor], [], read)}>

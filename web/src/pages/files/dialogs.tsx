@@ -1,7 +1,9 @@
 // The dialogs that change the attributes of a file or directory, and that clone it.
 
 import { useQuery } from "@tanstack/react-query";
+import { useState } from "react";
 import { api, call, live } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { count, withWarnings } from "../../lib/format";
 import { ActionDialog, Dialog } from "../../ui/dialogs";
@@ -23,7 +25,7 @@ export function useAttributes(path: string) {
 
 export function EditAttributes(subject: Subject) {
   const query = useAttributes(subject.path);
-  if (query.data) return <AttributeForm {...subject} old={query.data} />;
+  if (query.data) return <AttributeForm {...subject} present={query.data} />;
   return (
     <Dialog title={`Attributes of ${subject.path}`}>
       <Loaded query={query}>{() => null}</Loaded>
@@ -31,7 +33,8 @@ export function EditAttributes(subject: Subject) {
   );
 }
 
-function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<string, string> }) {
+function AttributeForm({ path, isDirectory, present }: Subject & { present: Record<string, string> }) {
+  const [old] = useState(present);
   const oldScheme = old.encoding?.includes("+") ? old.encoding : (old.replicas ?? "");
   const [scheme, domain, tier] = [useField(oldScheme), useField(old["failure-domain"] ?? ""), useField(old.tier ?? "")];
   const oldCompression = old.compression ?? "none";
@@ -62,8 +65,17 @@ function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<strin
       submit="Save"
       blocked={badScheme || (pairs.length === 0 && "Nothing is changed.")}
       command={cairn("file set -p", [path, ...pairs], { R: recursive.value })}
-      run={async () => {
-        const request = { params: { query: { path } }, body: { ...body, recursive: recursive.value } };
+      seen={seenAt(
+        route`/files/attributes?path=${path}`,
+        old,
+        "replicas",
+        "encoding",
+        "failure-domain",
+        "tier",
+        "compression",
+      )}
+      run={async (headers) => {
+        const request = { params: { query: { path } }, body: { ...body, recursive: recursive.value }, headers };
         const change = await call(api.PATCH("/files/attributes", request));
         return withWarnings(
           change.changed > 1 ? `Changed ${count(change.changed)} entries.` : `Changed ${path}.`,

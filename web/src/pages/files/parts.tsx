@@ -3,8 +3,10 @@
 import { Fragment, type ReactNode } from "react";
 import { Link } from "wouter";
 import type { Schemas } from "../../api/client";
+import { useParameter } from "../../lib/browser";
 import { bytes } from "../../lib/format";
 import { None, When } from "../../ui/display";
+import { Search } from "../../ui/fields";
 import { Empty, Tabs } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { textOf } from "./snapshotDialogs";
@@ -77,7 +79,9 @@ interface EntriesProps<T> {
 }
 
 export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUrl, rowKey, actions }: EntriesProps<T>) {
-  const { items, next_cursor } = page;
+  const { next_cursor } = page;
+  const search = useParameter("search").toLowerCase();
+  const items = page.items.filter(({ name }) => name.toLowerCase().includes(search));
   const columns: Columns<T> = [
     {
       title: "Name",
@@ -97,15 +101,18 @@ export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUr
   const rank = ({ kind }: Entry) => (kind === "directory" ? 0 : 1);
   return (
     <>
+      <div className="body">
+        <Search name="search" label={cursor || next_cursor ? "Search this page" : "Search this directory"} />
+      </div>
       <Table
         label="Files"
         columns={columns}
         rows={items.toSorted((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name))}
         rowKey={rowKey}
-        empty={<Empty title={cursor ? "No further entries" : "This directory is empty"} />}
+        empty={<Empty title={search ? "No name matches" : cursor ? "No further entries" : "This directory is empty"} />}
       />
       <Pager cursor={cursor} next={next_cursor} url={pageUrl}>
-        {`A page has up to ${PAGE_SIZE} entries, and is sorted by itself.`}
+        This directory has several pages. Each is sorted and searched by itself.
       </Pager>
     </>
   );

@@ -5,7 +5,7 @@ import { useState } from "react";
 import { ApiError, type Schemas, api, call, everything, live, messageOf, useLive } from "../../api/client";
 import { useSettled } from "../../lib/browser";
 import { cairn } from "../../lib/command";
-import { bytes, exactSize, parseSize, sentence } from "../../lib/format";
+import { bytes, exactSize, parseQuota, sentence } from "../../lib/format";
 import { ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
 import { Copyable, Notice } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -89,7 +89,7 @@ function Form({ title, agents, hostId, replaces }: Props & { title: string; agen
   const hasChanged = made !== undefined && seen?.subject === subject && seen.fingerprint !== made.fingerprint;
 
   const hasSize = isTyped && size.value.trim() !== "";
-  const limit = hasSize ? parseSize(size.value) : undefined;
+  const limit = hasSize ? parseQuota(size.value) : undefined;
   const run = async () => {
     const body = {
       ...query,

@@ -4,7 +4,6 @@ import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { type Schemas, api, everything, useLive } from "../../api/client";
 import { diskUrl, hostUrl, useHosts, useRates } from "../../api/queries";
-import { useMay } from "../../api/session";
 import { useRateColumns } from "../../charts/rates";
 import { useChoice, useParameter } from "../../lib/browser";
 import { bytes, capitalize, count, plural } from "../../lib/format";
@@ -182,12 +181,11 @@ const MDS_COLUMNS: Columns<Schemas["MetadataServer"]> = [
 
 function MetadataServers() {
   const read = () => everything((page) => api.GET("/metadata-servers", page));
-  const isAdmin = useMay("admin");
   const rates = useRates("mds");
   const columns = (all: Schemas["MetadataServer"][]): typeof MDS_COLUMNS => [
     ...MDS_COLUMNS,
     { title: "Take-overs", kind: "number", width: 100, cell: ({ id }) => count(rates?.get(String(id))?.take_overs) },
-    isAdmin && {
+    {
       title: "Actions",
       kind: "actions",
       width: 100,

@@ -4,7 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { bytes, capitalize, dateTime, latency, parseRate } from "../../lib/format";
+import { bytes, capitalize, dateTime, exactSize, latency, parseRate } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
 import { Copyable, None, Status } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
@@ -38,9 +38,9 @@ const PEERS: Columns<Schemas["PeerInfo"]> = [
     title: "Actions",
     kind: "actions",
     width: 170,
-    cell: ({ name, cluster_id }) => (
+    cell: ({ name, cluster_id, bandwidth_limit }) => (
       <>
-        <Action needs="admin" label={`Limit the link to ${name}`} dialog={<LimitPeer name={name} />}>
+        <Action needs="admin" label={`Limit the link to ${name}`} dialog={<LimitPeer {...{ name, bandwidth_limit }} />}>
           Limit
         </Action>
         <Action needs="admin" danger label={`Remove ${name}`} dialog={<RemovePeer {...{ name, cluster_id }} />}>
@@ -199,17 +199,22 @@ function AddPeer() {
   );
 }
 
-function LimitPeer({ name }: { name: string }) {
-  const limit = useField("");
+function LimitPeer(peer: Pick<Schemas["PeerInfo"], "name" | "bandwidth_limit">) {
+  const { name } = peer;
+  const limit = useField(exactSize(peer.bandwidth_limit ?? 0));
   const rate = limit.value ? parseRate(limit.value) : undefined;
   return (
     <ActionDialog
       title={`Limit the link to ${name}`}
       submit="Set"
       blocked={rate === undefined && "Enter a limit."}
+      edits={rate ?? null}
       command={cairn("peer set", [name], { "bandwidth-limit": limit.value })}
-      run={async () => {
-        await call(api.PATCH("/peers/{name}", { params: { path: { name } }, body: { bandwidth_limit: rate ?? 0 } }));
+      seen={seenAt("/peers", peer, "name", "bandwidth_limit")}
+      run={async (headers) => {
+        await call(
+          api.PATCH("/peers/{name}", { params: { path: { name } }, body: { bandwidth_limit: rate ?? 0 }, headers }),
+        );
         return `Changed the limit of the link to ${name}.`;
       }}
     >

@@ -4,7 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live, withNulls } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { listText, parseList, plural } from "../../lib/format";
+import { errorText, listText, parseList, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
 import { SelectField, TextField, useField } from "../../ui/fields";
@@ -125,7 +125,8 @@ function RunPolicy({ name }: { name: string }) {
       command={cairn("policy run", [name])}
       run={async () => {
         const { created, errors } = await call(api.POST("/policies/{name}/run", { params: { path: { name } } }));
-        if (errors.length > 0) throw new Error(errors.join(" "));
+        if (errors.length > 0) throw new Error(errors.map(errorText).join(" "));
+        if (created.length === 0) throw new Error("No snapshot was taken. The policy selects no volume or directory.");
         return `Took ${plural(created.length, "snapshot")}.`;
       }}
     >

@@ -6,8 +6,8 @@ import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { capitalize, duration, parseRate, withWarnings } from "../../lib/format";
-import { Action, ActionDialog } from "../../ui/dialogs";
+import { capitalize, duration, errorText, parseRate, withWarnings } from "../../lib/format";
+import { Action, ActionDialog, reportWarnings } from "../../ui/dialogs";
 import { None, Status, type Tone } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
@@ -18,6 +18,7 @@ import { Failback, Failover, Test } from "./recovery";
 import { POLLED, PeerField, ProtectionTabs, Transfer, parseInterval, usePeerField, withNotes } from "./shared";
 
 type Row = Schemas["Replication"];
+type Rule = Schemas["ReplicationRule"];
 
 const TONES: Record<string, Tone> = { ok: "ok", initial: "busy", switching: "busy", failing: "warn", stopped: "idle" };
 
@@ -32,7 +33,7 @@ const COLUMNS: Columns<Row> = [
       <>
         <Status tone={TONES[state] ?? "bad"}>{state === "ok" ? "OK" : capitalize(state)}</Status>
         {transfer && <Transfer transfer={transfer} />}
-        {error && <p className="muted">{error}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
       </>
     ),
   },
@@ -87,8 +88,63 @@ export function Replication() {
           {(rows) => <Table label="Replications" columns={COLUMNS} rows={rows} rowKey={rowKey} empty={empty} />}
         </Loaded>
       </Panel>
+      <Rules />
       <Mirrors />
     </Page>
+  );
+}
+
+const RULE_COLUMNS: Columns<Rule> = [
+  { title: "Tag", cell: ({ tag }) => tag },
+  { title: "To", cell: ({ peer }) => peer },
+  {
+    title: "Every",
+    width: 80,
+    cell: ({ schedule }) => (schedule.every_seconds ? duration(schedule.every_seconds) : <None />),
+  },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 80,
+    cell: (rule) => (
+      <Action
+        needs="operator"
+        danger
+        label={`End the rule for ${rule.tag} to ${rule.peer}`}
+        dialog={<EndRule rule={rule} />}
+      >
+        End
+      </Action>
+    ),
+  },
+];
+
+function Rules() {
+  const read = () => everything((page) => api.GET("/replications/rules", page));
+  const rules = useQuery(live(["replication-rules"], [], read, POLLED)).data ?? [];
+  const rowKey = ({ tag, peer }: Rule) => `${tag} ${peer}`;
+  return (
+    rules.length > 0 && (
+      <Panel title="Replication by tag">
+        <Table label="Rules" columns={RULE_COLUMNS} rows={rules} rowKey={rowKey} empty={null} />
+      </Panel>
+    )
+  );
+}
+
+function EndRule({ rule }: { rule: Rule }) {
+  const query = { tag: rule.tag, to: rule.peer };
+  return (
+    <ActionDialog
+      title={`End the replication of every volume with the tag ${rule.tag}`}
+      submit="End"
+      loses={`${rule.peer} gets no more recovery points. It keeps those that it has.`}
+      command={cairn("replication delete", [], query)}
+      seen={seenAt("/replications/rules", rule, "tag", "peer")}
+      run={async (headers) =>
+        withNotes("Ended the replication.", await call(api.DELETE("/replications", { params: { query }, headers })))
+      }
+    />
   );
 }
 
@@ -129,6 +185,10 @@ function Create() {
           bandwidth_limit: bandwidth,
         };
         const created = await call(api.POST("/replications", { params: { query }, body }));
+        if (created.length === 0) {
+          const warning = `No volume has the tag ${tag.value}. The rule replicates those that get it later.`;
+          return reportWarnings("Nothing is replicated yet", [warning]);
+        }
         const warnings = created.flatMap((it) => it.warnings ?? []);
         return withWarnings(`Started the replication to ${peer.value}.`, { warnings });
       }}

@@ -3,7 +3,7 @@
 import type { ReactNode } from "react";
 import type { Schemas } from "../../api/client";
 import type { Role } from "../../api/session";
-import { listText, parseCount, parseList } from "../../lib/format";
+import { errorText, listText, parseCount, parseList } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
 import { None, Notice, Status } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -76,7 +76,7 @@ export function policyColumns<T extends PolicyRow>(others: (row: T) => string | 
       kind: "wrap",
       cell: ({ status, next_run_ns }) => (
         <>
-          {status?.error ? <Status tone="bad">{status.error}</Status> : <WhenNs ns={status?.run_ns} />}
+          {status?.error ? <Status tone="bad">{errorText(status.error)}</Status> : <WhenNs ns={status?.run_ns} />}
           <div className="muted">
             next <WhenNs ns={next_run_ns} />
           </div>

@@ -3,7 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { dateTime } from "../../lib/format";
+import { dateTime, errorText, withWarnings } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
 import { type Bound, Checkbox, SelectField, TextField, useField } from "../../ui/fields";
 import { useDirection } from "./shared";
@@ -26,10 +26,14 @@ function Group({ row }: { row: Row }) {
   return row.group && <p>This includes all replicated disks of the virtual machine {row.group}.</p>;
 }
 
-function outcome([first]: Schemas["Switched"][]): string {
+function outcome(switched: Schemas["Switched"][]): string {
+  const errors = switched.flatMap(({ volume, error }) => (error ? `${volume}: ${errorText(error)}` : []));
+  if (errors.length > 0) throw new Error(`Not every volume has switched.\n${errors.join("\n")}`);
+  const [first] = switched;
   const lost = first?.lost_after_ns ? ` Writes after ${dateTime(first.lost_after_ns / 1e9)} are lost here.` : "";
   const kept = first?.diverged ? ` Snapshot ${first.diverged} keeps the diverged data.` : "";
-  return `Writable in ${first?.primary ?? "the other cluster"}.${lost}${kept}`;
+  const result = `Writable in ${first?.primary ?? "the other cluster"}.${lost}${kept}`;
+  return withWarnings(result, { warnings: first?.warning ? [first.warning] : [] });
 }
 
 export function Test({ row, points = [] }: { row: Row; points?: Point[] }) {

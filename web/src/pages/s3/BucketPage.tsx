@@ -20,7 +20,8 @@ export function BucketPage({ name, actions, children }: { name: string; actions?
   const exposure = settings && exposureOf(settings);
   const status = bucket && (
     <span className="muted">
-      {plural(bucket.usage.objects, "object")}, {bytes(bucket.usage.bytes)}, owned by {bucket.owner}
+      {plural(bucket.usage.objects, bucket.versioning === "off" ? "object" : "object version")},{" "}
+      {bytes(bucket.usage.bytes)}, owned by {bucket.owner}
     </span>
   );
   return (

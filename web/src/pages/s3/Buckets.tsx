@@ -122,8 +122,9 @@ function SetQuota({ bucket: { name, quota: before } }: { bucket: Bucket }) {
       submit="Save"
       blocked={quota.blocked}
       command={cairn("s3 bucket set", [name], quota.options)}
-      run={async () => {
-        await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: quota.body }));
+      seen={seenAt(route`/s3/buckets/${name}`, { quota: before }, "quota")}
+      run={async (headers) => {
+        await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: quota.body, headers }));
         return `Changed the quota of bucket ${name}.`;
       }}
     >
@@ -141,8 +142,11 @@ function SetOwner({ bucket: { name, owner: before } }: { bucket: Bucket }) {
       submit="Transfer"
       blocked={owner.value === before && "Choose another user."}
       command={cairn("s3 bucket set-owner", [name, owner.value])}
-      run={async () => {
-        await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: { owner: owner.value } }));
+      seen={seenAt(route`/s3/buckets/${name}`, { owner: before }, "owner")}
+      run={async (headers) => {
+        await call(
+          api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: { owner: owner.value }, headers }),
+        );
         return `Bucket ${name} now belongs to ${owner.value}.`;
       }}
     >

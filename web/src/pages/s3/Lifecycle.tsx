@@ -3,7 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import type { Precondition } from "../../api/seen";
 import { cairn, quote } from "../../lib/command";
-import { bytes, capitalize, exactSize, parseCount, parseSize, plural } from "../../lib/format";
+import { bytes, capitalize, exactSize, parseCount, parseQuota, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
@@ -141,8 +141,8 @@ function EditRule({ old, ...props }: Props & { old?: Rule }) {
     keep_noncurrent: useNumber(old?.keep_noncurrent),
     abort_upload_days: useNumber(old?.abort_upload_days),
     expire_date: useNumber(old?.expire_date, parseDate, dateText, "Enter a date such as 2031-01-31."),
-    larger_than: useNumber(old?.larger_than, parseSize, exactSize, "Enter a size such as 10M."),
-    smaller_than: useNumber(old?.smaller_than, parseSize, exactSize, "Enter a size such as 10M."),
+    larger_than: useNumber(old?.larger_than, parseQuota, exactSize, "Enter a size such as 10M."),
+    smaller_than: useNumber(old?.smaller_than, parseQuota, exactSize, "Enter a size such as 10M."),
   };
   const rule: Rule = {
     id: id.value,

@@ -18,6 +18,7 @@ import { type Chosen, useDrop } from "./dropping";
 import { ShareObject, download } from "./objectActions";
 import { ObjectDetails } from "./ObjectDetails";
 import { THROUGH_MANAGER, bucketUrl } from "./shared";
+import { Undelete } from "./Undelete";
 import { UploadObjects } from "./UploadObjects";
 
 const PAGE_SIZE = 100;
@@ -96,7 +97,7 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
       <header className="folder-bar">
         <Crumbs bucket={bucket} folder={folder} urlOf={urlOf} />
         <div className="row push">
-          <Search name="starts" label="Name starts with" resets="cursor" />
+          <Search name="starts" label="Name starts with" resets="cursor" exact />
           <Segments
             label="Show"
             value={show}
@@ -176,6 +177,11 @@ function Actions({ entry, info, ...place }: Place & { entry: Entry }) {
             Share
           </Action>
         </>
+      )}
+      {place.versions && (kind === "folder" || (kind === "delete_marker" && entry.latest)) && (
+        <Action needs="admin" label={`Restore ${name}`} dialog={<Undelete {...subject} />}>
+          Restore
+        </Action>
       )}
       {kind !== "delete_marker" && (
         <Button label={`Download ${name}`} blocked={THROUGH_MANAGER} onClick={() => void download(subject)}>

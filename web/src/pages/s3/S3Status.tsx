@@ -1,6 +1,7 @@
 // The sums and the redundancy of the object store, and its gateways.
 
 import { type Schemas, api, call, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, count, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -19,7 +20,8 @@ const COLUMNS: Columns<Schemas["S3Gateway"]> = [
   { title: "Shards", cell: ({ shards }) => shards.join(", ") || <None /> },
 ];
 
-function SetRedundancy({ before }: { before: string }) {
+function SetRedundancy({ status }: { status?: Schemas["S3Status"] }) {
+  const before = status?.encoding ?? status?.replicas ?? "";
   const field = useField(before);
   const scheme = field.value.trim();
   const error = !/^\d+([:+]\d+)?$/.test(scheme) && "Enter replicas as 3 or 3:2, or an encoding as 3+2.";
@@ -30,8 +32,9 @@ function SetRedundancy({ before }: { before: string }) {
       submit="Save"
       blocked={error || (scheme === before && "Nothing is changed yet.")}
       command={cairn("s3 set", [], body)}
-      run={async () => {
-        await call(api.PATCH("/s3", { body }));
+      seen={status && seenAt("/s3", status, "replicas", "encoding")}
+      run={async (headers) => {
+        await call(api.PATCH("/s3", { body, headers }));
         return `The store now uses ${scheme}.`;
       }}
     >
@@ -118,7 +121,6 @@ export function S3Status() {
       Start one with <code>cairn s3 serve</code>.
     </Empty>
   );
-  const before = status.data?.encoding ?? status.data?.replicas ?? "";
   const present = status.data?.shards ?? 0;
   const actions = (
     <>
@@ -137,7 +139,11 @@ export function S3Status() {
           Compression
         </Action>
       )}
-      <Action needs="admin" dialog={<SetRedundancy before={before} />}>
+      <Action
+        needs="admin"
+        blocked={!status.data && "The status is still loading."}
+        dialog={<SetRedundancy status={status.data} />}
+      >
         Set redundancy
       </Action>
     </>

@@ -230,8 +230,9 @@ function SetQuota({ user: { name, quota: before } }: { user: User }) {
       submit="Save"
       blocked={quota.blocked}
       command={cairn("s3 user set", [name], quota.options)}
-      run={async () => {
-        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: quota.body }));
+      seen={seenAt(route`/s3/users/${name}`, { quota: before }, "quota")}
+      run={async (headers) => {
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: quota.body, headers }));
         return `Changed the quota of ${name}.`;
       }}
     >
@@ -267,8 +268,9 @@ function SetLimits({ user: { name, limits } }: { user: User }) {
         "request-limit": body.request_limit,
         "bandwidth-limit": body.bandwidth_limit && exactSize(body.bandwidth_limit),
       })}
-      run={async () => {
-        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body }));
+      seen={seenAt(route`/s3/users/${name}`, { limits }, "limits")}
+      run={async (headers) => {
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body, headers }));
         return `Changed the limits of ${name}.`;
       }}
     >

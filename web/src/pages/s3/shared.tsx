@@ -81,7 +81,7 @@ function withLimit(used: string, limit: string | false) {
 
 export const USAGE_COLUMNS: Column<{ usage: Schemas["S3Usage"]; quota: Quota }>[] = [
   {
-    title: "Objects",
+    title: "Objects, with versions",
     kind: "number",
     width: 170,
     cell: ({ usage, quota }) => withLimit(count(usage.objects), quota.objects != null && count(quota.objects)),

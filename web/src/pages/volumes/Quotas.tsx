@@ -47,10 +47,13 @@ const COLUMNS: Columns<Quota> = [
   },
 ];
 
-export function Quotas() {
-  const quotas = useLive(["quotas"], [], () => everything((page) => api.GET("/quotas", page)), {
+export const useQuotas = () =>
+  useLive(["quotas"], [], () => everything((page) => api.GET("/quotas", page)), {
     refetchInterval: REFRESH_MS,
   });
+
+export function Quotas() {
+  const quotas = useQuotas();
   const add = (
     <Action needs="operator" primary dialog={<EditQuota />}>
       Set quota
@@ -73,15 +76,22 @@ export function Quotas() {
   );
 }
 
-function EditQuota({ existing }: { existing?: Quota }) {
-  const directory = useField(existing?.path ?? "");
+export function EditQuota({ existing, at = "" }: { existing?: Quota; at?: string }) {
+  const directory = useField(existing?.path ?? at);
   const size = useField(existing?.quota_bytes ? exactSize(existing.quota_bytes) : "");
   const files = useField(existing?.quota_files?.toString() ?? "");
   const path = directory.value;
   // A path that is typed may have a quota already, of which an empty field must remove nothing.
   const limit = (text: string, parse: typeof parseCount) => (text.trim() === "" ? (existing ? 0 : null) : parse(text));
-  const body = { quota_bytes: limit(size.value, parseQuota), quota_files: limit(files.value, parseCount) };
-  const isRemoved = !body.quota_bytes && !body.quota_files;
+  const wanted = { bytes: limit(size.value, parseQuota), files: limit(files.value, parseCount) };
+  const isRemoved = !wanted.bytes && !wanted.files;
+  const body = {
+    quota_bytes: existing && wanted.bytes === (existing.quota_bytes ?? 0) ? null : wanted.bytes,
+    quota_files: existing && wanted.files === (existing.quota_files ?? 0) ? null : wanted.files,
+  };
+  const quotas = useQuotas().data;
+  const kept = existing ? undefined : quotas?.find((quota) => quota.path === path.replace(/(.)\/+$/, "$1"));
+  const ifEmpty = (now?: string | 0 | null) => (now ? `Empty keeps the present ${now}.` : "Empty for no limit.");
   const pairs = [
     body.quota_bytes !== null && `quota-bytes=${body.quota_bytes ? exactSize(body.quota_bytes) : "none"}`,
     body.quota_files !== null && `quota-files=${body.quota_files ? body.quota_files : "none"}`,
@@ -105,8 +115,16 @@ function EditQuota({ existing }: { existing?: Quota }) {
       }}
     >
       {!existing && <TextField label="Directory" hint="Relative to the root of the cluster." {...directory} />}
-      <TextField label="Size limit" hint="Such as 10G, before redundancy. Empty for no limit." {...size} />
-      <TextField label="File limit" hint="Directories count too. Empty for no limit." {...files} />
+      <TextField
+        label="Size limit"
+        hint={`Such as 10G, before redundancy. ${ifEmpty(kept?.quota_bytes && bytes(kept.quota_bytes))}`}
+        {...size}
+      />
+      <TextField
+        label="File limit"
+        hint={`Directories count too. ${ifEmpty(kept?.quota_files && count(kept.quota_files))}`}
+        {...files}
+      />
     </ActionDialog>
   );
 }

@@ -1,12 +1,12 @@
 // The snapshot tree of a volume, and the dialogs that act on a snapshot.
 
 import { Link } from "wouter";
-import { type Schemas, api, call } from "../../api/client";
+import { ApiError, type Schemas, api, call } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, dateTime, plural } from "../../lib/format";
-import { Action, ActionDialog } from "../../ui/dialogs";
+import { Action, ActionDialog, reportWarnings } from "../../ui/dialogs";
 import { Badge, None } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty } from "../../ui/layout";
@@ -122,14 +122,20 @@ function fullName({ volume, name }: Snapshot): string {
 }
 
 const LANE_WIDTH = 16;
+/** Lines end beyond a row of any height, and its cell clips them. */
+const REACH = 500;
 
 function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
   const xOf = (index: number) => index * LANE_WIDTH + 5.5;
   const x = xOf(lane);
   const path = [
-    ...passing.map((index) => `M${xOf(index)} 0V36`),
-    above === "same lane" ? `M${x} 0V18` : above === "previous lane" ? `M${xOf(lane - 1)} 0V10q0 8 8 8H${x}` : "",
-    below ? `M${x} 18V36` : "",
+    ...passing.map((index) => `M${xOf(index)} -${REACH}V${REACH}`),
+    above === "same lane"
+      ? `M${x} -${REACH}V18`
+      : above === "previous lane"
+        ? `M${xOf(lane - 1)} -${REACH}V10q0 8 8 8H${x}`
+        : "",
+    below ? `M${x} 18V${REACH}` : "",
   ];
   return (
     <>
@@ -137,19 +143,21 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
         <path d={path.join("")} />
         <circle cx={x} cy={18} r={3.5} />
       </svg>
-      {thing.kind === "snapshot" ? (
-        <>
-          {thing.snapshot.name} {thing.snapshot.state !== "ready" && <Badge>Being created</Badge>}
-          {thing.snapshot.protected && <Badge>Protected</Badge>}
-          {thing.snapshot.guest_frozen && <Badge>Guest frozen</Badge>}
-        </>
-      ) : thing.kind === "clone" ? (
-        <>
-          <Link href={volumeUrl(thing.clone.id)}>{thing.clone.name}</Link> <span className="aside">clone</span>
-        </>
-      ) : (
-        <None>Current content</None>
-      )}
+      <div style={{ marginLeft: x + 14 }}>
+        {thing.kind === "snapshot" ? (
+          <>
+            {thing.snapshot.name} {thing.snapshot.state !== "ready" && <Badge>Being created</Badge>}
+            {thing.snapshot.protected && <Badge>Protected</Badge>}
+            {thing.snapshot.guest_frozen && <Badge>Guest frozen</Badge>}
+          </>
+        ) : thing.kind === "clone" ? (
+          <>
+            <Link href={volumeUrl(thing.clone.id)}>{thing.clone.name}</Link> <span className="aside">clone</span>
+          </>
+        ) : (
+          <None>Current content</None>
+        )}
+      </div>
     </>
   );
 }
@@ -166,7 +174,12 @@ export function CreateSnapshot({ volume }: { volume: Volume }) {
       run={async () => {
         const body = { name: name.value };
         if (freeze.value) {
-          await call(api.POST("/snapshots", { body: { ...body, volumes: [String(volume.id)], freeze: true } }));
+          try {
+            await call(api.POST("/snapshots", { body: { ...body, volumes: [String(volume.id)], freeze: true } }));
+          } catch (error) {
+            if (!(error instanceof ApiError) || !error.message.startsWith("the snapshot was taken")) throw error;
+            return reportWarnings(`Took snapshot ${name.value}`, [error.message]);
+          }
         } else {
           await call(api.POST("/volumes/{volume}/snapshots", { ...at(volume), body }));
         }

@@ -18,6 +18,8 @@ type Template = Schemas["Template"];
 
 const UNSET = <None>Default</None>;
 
+const seenTemplate = (values: Template) => ({ path: route`/templates/${values.name}`, values });
+
 const COLUMNS: Columns<Template> = [
   { title: "Name", cell: ({ name }) => name },
   { title: "Replicas", width: 110, cell: ({ replicas, encoding }) => encoding ?? replicas ?? UNSET },
@@ -81,16 +83,27 @@ function EditTemplate({ template }: { template?: Template }) {
     <ActionDialog
       title={template ? `Edit template ${name}` : "Create a template"}
       submit={template ? "Save" : "Create"}
-      blocked={name === "" ? "Enter a name." : problem || (template && pairs.length === 0 && !apply && "Nothing is changed yet.")}
+      blocked={
+        name === ""
+          ? "Enter a name."
+          : problem || (template && pairs.length === 0 && !apply && "Nothing is changed yet.")
+      }
       command={cairn(template ? "template set" : "template create", [name || "NAME", ...pairs], { apply })}
-      run={async () => {
+      seen={template && seenTemplate(template)}
+      run={async (headers) => {
         const saved = template
-          ? await call(api.PATCH("/templates/{name}", { params: { path: { name }, query: { apply } }, body: changes }))
+          ? await call(
+              api.PATCH("/templates/{name}", { params: { path: { name }, query: { apply } }, body: changes, headers }),
+            )
           : await call(api.POST("/templates", { body: { name, ...changes } }));
         return withWarnings(`Saved template ${name}.`, saved);
       }}
     >
-      {template ? <Checkbox label="Also change the volumes that have it" {...applies} /> : <TextField label="Name" {...field} />}
+      {template ? (
+        <Checkbox label="Also change the volumes that have it" {...applies} />
+      ) : (
+        <TextField label="Name" {...field} />
+      )}
       {placementFields}
       {limitFields}
     </ActionDialog>
@@ -105,7 +118,7 @@ function DeleteTemplate({ template }: { template: Template }) {
       submit="Delete"
       loses="New volumes can no longer use this template. Existing volumes keep their settings."
       command={cairn("template delete", [name])}
-      seen={{ path: route`/templates/${name}`, values: template }}
+      seen={seenTemplate(template)}
       run={async (headers) => {
         await call(api.DELETE("/templates/{name}", { params: { path: { name } }, headers }));
         return `Deleted template ${name}.`;

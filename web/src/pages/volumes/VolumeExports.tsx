@@ -4,7 +4,7 @@ import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { type Schemas, api, call, useLive } from "../../api/client";
 import { clientUrl } from "../../api/queries";
-import { sentence } from "../../lib/format";
+import { errorText, sentence } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
 import { None, Status } from "../../ui/display";
 import { Empty, Loaded, Panel } from "../../ui/layout";
@@ -15,6 +15,7 @@ import { STATES } from "../exports/Iscsi";
 import { targetUrl } from "../exports/iscsiDialogs";
 import { Running } from "../exports/Nvme";
 import { subsystemUrl } from "../exports/nvmeDialogs";
+import { RemoveFromSubsystem, RemoveFromTarget } from "../exports/RemoveExport";
 import { POLLED } from "../exports/shared";
 import { type Volume, at } from "./dialogs";
 
@@ -26,6 +27,7 @@ interface Row {
   /** One line each. */
   to: (string | false | null | undefined)[];
   connect?: ReactNode;
+  remove?: ReactNode;
 }
 
 const COLUMNS: Columns<Row> = [
@@ -36,12 +38,19 @@ const COLUMNS: Columns<Row> = [
   {
     title: "Actions",
     kind: "actions",
-    width: 100,
-    cell: ({ key, connect }) =>
+    width: 160,
+    cell: ({ key, connect, remove }) =>
       connect && (
-        <Action needs="operator" label={`Connect to ${key}`} dialog={connect}>
-          Connect
-        </Action>
+        <>
+          <Action needs="operator" label={`Connect to ${key}`} dialog={connect}>
+            Connect
+          </Action>
+          {remove && (
+            <Action needs="operator" danger label={`Remove from ${key}`} dialog={remove}>
+              Remove
+            </Action>
+          )}
+        </>
       ),
   },
 ];
@@ -65,7 +74,7 @@ function targetRow(target: Schemas["IscsiTarget"]): Row {
       <>
         <Link href={targetUrl(name)}>{name}</Link>
         {luns.map((it) => `, LUN ${it.lun}${it.read_only ? ", read-only" : ""}`)}
-        {luns[0]?.error && <p className="muted">{sentence(luns[0].error)}</p>}
+        {luns[0]?.error && <p className="muted">{errorText(luns[0].error)}</p>}
       </>
     ),
     state: luns[0]?.error ? <Status tone="warn">Offline</Status> : STATES[target.status],
@@ -76,6 +85,7 @@ function targetRow(target: Schemas["IscsiTarget"]): Row {
       ...sessions.map(({ initiator, address }) => `Connected: ${initiator} from ${address}`),
     ],
     connect: <ConnectIscsi target={target} />,
+    remove: luns[0] && <RemoveFromTarget name={name} row={luns[0]} />,
   };
 }
 
@@ -93,6 +103,7 @@ function subsystemRow(subsystem: Schemas["NvmeSubsystem"]): Row {
     state: <Running {...subsystem} />,
     to: [subsystem.allow_any_host ? "Any host" : hosts.length > 0 ? `Allowed: ${hosts.join(", ")}` : "Loopback only"],
     connect: <ConnectNvme subsystem={subsystem} />,
+    remove: namespaces[0] && <RemoveFromSubsystem name={name} row={namespaces[0]} />,
   };
 }
 

@@ -3,7 +3,7 @@
 import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { type Schemas, api, call, messageOf, useError, useLive } from "../../api/client";
-import { bytes, dateTime, duration, plural, sentence } from "../../lib/format";
+import { bytes, dateTime, duration, errorText, plural } from "../../lib/format";
 import { Facts, None, Status, When } from "../../ui/display";
 import { Loaded, Panel } from "../../ui/layout";
 import { useTargets } from "../backups/Targets";
@@ -65,7 +65,7 @@ function Policy({ href, policy, status }: PolicyProps) {
           </None>
         ) : null}
       </p>
-      {status?.error && <p className="failure">{sentence(status.error)}</p>}
+      {status?.error && <p className="failure">{errorText(status.error)}</p>}
     </div>
   );
 }
@@ -79,7 +79,7 @@ function Copy({ kind, role, peer, state, error, age_seconds: age }: CopyProps) {
         <Link href="/replication">{`${kind} ${role === "primary" ? "to" : "from"} ${peer}`}</Link>{" "}
         <PairState state={state} /> {age != null && <None>The newest recovery point is {duration(age)} old.</None>}
       </p>
-      {error && <p className="failure">{sentence(error)}</p>}
+      {error && <p className="failure">{errorText(error)}</p>}
     </div>
   );
 }

@@ -9,7 +9,7 @@ import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
 import { ActionDialog } from "../../ui/dialogs";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
-import { SIZE_FORM, parseTags, parseVolumeSize, tagText, useSettings } from "./settings";
+import { LIMITS, PLACEMENT, SIZE_FORM, parseTags, parseVolumeSize, tagText, useSettings } from "./settings";
 
 export type Volume = Schemas["Volume"];
 
@@ -106,7 +106,7 @@ export function ResizeVolume({ volume, inUse }: { volume: Volume; inUse: string 
       }
       confirmWord={shrink ? volume.name : undefined}
       command={cairn("volume resize", [volume.name, size ? exactSize(size) : "SIZE"], { shrink })}
-      seen={shrink && seenVolume(volume)}
+      seen={shrink ? seenVolume(volume) : seenAt(`/volumes/${volume.id}`, volume, "size")}
       run={async (headers) => {
         await call(api.POST("/volumes/{volume}/resize", { ...at(volume), body: { size: size ?? 0, shrink }, headers }));
         return `Resized ${volume.name} to ${bytes(size)}.`;
@@ -125,8 +125,9 @@ export function SetLimits({ volume }: { volume: Volume }) {
       submit="Save"
       blocked={problem || (pairs.length === 0 && NO_CHANGE)}
       command={cairn("volume set", [volume.name, ...(pairs.length > 0 ? pairs : ["KEY=VALUE"])])}
-      run={async () => {
-        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body: changes }));
+      seen={seenAt(`/volumes/${volume.id}`, volume, ...LIMITS)}
+      run={async (headers) => {
+        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body: changes, headers }));
         return withWarnings(`Changed the limits of ${volume.name}.`, changed);
       }}
     >
@@ -166,9 +167,12 @@ export function EditVolume({ volume }: { volume: Volume }) {
         (commands.length === 0 && NO_CHANGE)
       }
       command={commands.join("\n") || cairn("volume set", [volume.name, "KEY=VALUE"])}
-      run={async () => {
+      seen={seenAt(`/volumes/${volume.id}`, volume, "name", "tags", ...PLACEMENT)}
+      run={async (headers) => {
         const body = { ...changes, name: isRenamed ? name.value : undefined, tags: Object.fromEntries(tags) };
-        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body }));
+        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body, headers }));
+        // The page's address may have the old name.
+        if (isRenamed) navigate(volumeUrl(volume.id), { replace: true });
         return withWarnings(`Changed ${name.value}.`, changed);
       }}
     >
@@ -216,7 +220,7 @@ export function FlattenVolume({ volume }: { volume: Volume }) {
       run={async () => {
         const { jobs } = await call(api.POST("/volumes/{volume}/flatten", at(volume)));
         if (jobs.length === 0) return `${volume.name} has nothing to flatten.`;
-        return `Flattening ${volume.name}. The progress is under Jobs.`;
+        return `Flattening ${volume.name}.`;
       }}
     >
       <p>
@@ -234,8 +238,8 @@ export function SealVolume({ volume }: { volume: Volume }) {
       submit="Seal"
       command={cairn("volume seal", [volume.name])}
       run={async () => {
-        await call(api.POST("/volumes/{volume}/seal", at(volume)));
-        return `Sealing ${volume.name}. The progress is under Jobs.`;
+        const { jobs } = await call(api.POST("/volumes/{volume}/seal", at(volume)));
+        return jobs.length === 0 ? `${volume.name} has nothing to seal.` : `Sealing ${volume.name}.`;
       }}
     >
       <p>

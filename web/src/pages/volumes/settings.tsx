@@ -1,7 +1,16 @@
 // The settings that volumes and templates share: their fields, their request body and their command-line form.
 
 import type { Schemas } from "../../api/client";
-import { bandwidth, bytes as size, count, dateTime, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
+import {
+  bandwidth,
+  bytes as size,
+  count,
+  exactSize,
+  parseCount,
+  parseList,
+  parseQuota,
+  parseRate,
+} from "../../lib/format";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { type Qos, describeQos, useQos } from "./qos";
 
@@ -27,9 +36,13 @@ const BLOCK_SIZE = 4096;
 
 /** A volume's size from text, rounded up to whole blocks; undefined unless it is a positive size. */
 export function parseVolumeSize(text: string): number | undefined {
-  const parsed = parseSize(text);
+  const parsed = parseQuota(text);
   return parsed ? Math.ceil(parsed / BLOCK_SIZE) * BLOCK_SIZE : undefined;
 }
+
+/** The fields of the API that `placementFields` and `limitFields` show. */
+export const PLACEMENT = ["replicas", "encoding", "compression", "failure_domain", "tier", "qos"] as const;
+export const LIMITS = ["iops_limit", "bandwidth_limit", "qos"] as const;
 
 /**
  * Fields for settings that start at `initial`. `changes` has only what differs from that. `blank` says what an empty
@@ -75,6 +88,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
     bytes:
       bytes.value.trim() !== "" && parseRate(bytes.value) === undefined && "Enter the bandwidth in bytes, as in 200M.",
   };
+  const isEmptied = replicas.value.trim() === "" && Boolean(initial.encoding ?? initial.replicas);
   const orDefault = (values: readonly (string | readonly [string, string])[], before: unknown) =>
     before == null ? [["", blank ?? "Default"] as const, ...values] : values;
   return {
@@ -85,7 +99,12 @@ export function useSettings(initial: Settings = {}, blank?: string) {
     pairs: Object.entries(options)
       .flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`))
       .concat(qos.pairs),
-    problem: errors.replicas || errors.iops || errors.bytes || qos.problem,
+    problem:
+      (isEmptied && "Enter the replicas. They cannot go back to the default.") ||
+      errors.replicas ||
+      errors.iops ||
+      errors.bytes ||
+      qos.problem,
     placementFields: (
       <>
         <Fields>
@@ -127,11 +146,9 @@ export function useSettings(initial: Settings = {}, blank?: string) {
   };
 }
 
-/** The present time as a part of a snapshot's name. */
+/** The present time in UTC, as a part of a snapshot's name. */
 export function timeStamp(): string {
-  return dateTime(Date.now() / 1000)
-    .replace(" ", "-")
-    .replaceAll(":", "");
+  return new Date().toISOString().slice(0, 19).replace("T", "-").replaceAll(":", "");
 }
 
 export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes, qos }: Settings): string {
