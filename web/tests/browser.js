@@ -399,7 +399,7 @@ const steps = {
     });
   },
 
-  async "a viewer logs in with a password and sees no action"() {
+  async "a viewer logs in with a password, and every action says which role it needs"() {
     const viewer = await newPage(browser, incidents);
     await viewer.goto(`${API}/settings?show=changed`);
     await viewer.getByLabel("User").fill("vera");
@@ -411,9 +411,16 @@ const steps = {
       viewer,
       PAGES.filter((path) => !forAdmins(path)),
       async () => {
-        const names = await viewer.locator("main .button").allTextContents();
+        const names = await viewer.locator("main .button").evaluateAll((buttons) => {
+          const reasonOf = (it) => document.getElementById(it.getAttribute("aria-describedby"))?.textContent ?? "";
+          const isRefused = (it) => it.ariaDisabled === "true" && /^This needs the role \w+\.$/.test(reasonOf(it));
+          return buttons.filter((it) => !isRefused(it)).map((it) => it.textContent);
+        });
         assert.deepEqual(
-          names.filter((name) => !/^(Copy|Try again|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(name)),
+          names.filter(
+            (name) =>
+              !/^(Copy|Try again|Refresh|Mount|CA file|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(name),
+          ),
           [],
           viewer.url(),
         );

@@ -110,3 +110,6 @@ try {
 } finally {
   await browser.close();
 }
+
+// It needs the same cluster: one with an S3 gateway and without an NFS server.
+await import("./usability.js");

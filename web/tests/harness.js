@@ -151,3 +151,13 @@ export async function relay(url) {
     },
   };
 }
+
+/** The cells, badges and buttons that are cut, or lie beyond their panel. It runs in the page. */
+export function hiddenParts() {
+  const parts = document.querySelectorAll("main :is(.scroll, td, .two-lines, .badge, .status, .button, h1, h2)");
+  const isCut = (part) =>
+    part.scrollWidth > part.clientWidth + 1 ||
+    (part.matches(".two-lines") && part.scrollHeight > part.clientHeight + 1) ||
+    part.getBoundingClientRect().right > (part.closest(".panel") ?? document.body).getBoundingClientRect().right + 1;
+  return [...parts].filter(isCut).map((part) => `${location.pathname}: ${part.className}: ${part.textContent}`);
+}

@@ -1,7 +1,20 @@
 // Drives the pages of groups at a recovery site. tests/tests/it/clusters/groups.rs sets the clusters up.
 
 import assert from "node:assert/strict";
-import { act, heading, launch, link, loaded, newPage, open, setting, submit, violations } from "./harness.js";
+import {
+  act,
+  cancel,
+  heading,
+  hiddenParts,
+  launch,
+  link,
+  loaded,
+  newPage,
+  open,
+  setting,
+  submit,
+  violations,
+} from "./harness.js";
 
 const incidents = [];
 const browser = await launch();
@@ -42,6 +55,16 @@ try {
   await shows("To quickstart");
   await act(page, "Fail back");
   await shows("From quickstart");
+
+  await page.getByRole("main").getByRole("link", { name: "Replication" }).click();
+  await act(page, "Replicate", { "Or every volume with this tag": "vm=nothing" });
+  await page.getByRole("dialog", { name: "Nothing is replicated yet" }).waitFor();
+  await cancel(page);
+  await page.setViewportSize({ width: 1024, height: 768 });
+  await page.getByRole("table", { name: "Rules" }).waitFor();
+  incidents.push(...(await page.evaluate(hiddenParts)));
+  await act(page, "End the rule for vm=nothing to quickstart");
+  await page.getByRole("table", { name: "Rules" }).waitFor({ state: "detached" });
   assert.deepEqual(incidents, []);
 } finally {
   await browser.close();

@@ -6,7 +6,7 @@ import test from "node:test";
 import { load } from "./load.js";
 
 const { cairn, quote } = await load("lib/command.ts");
-const { bytes, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
+const { bytes, errorText, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
 const { overallHealth, reportedHealth } = await load("lib/health.ts");
 const { isSame } = await load("lib/same.ts");
 const { lineage } = await load("pages/volumes/lineage.ts");
@@ -40,6 +40,13 @@ test("sizes are parsed and written without loss", () => {
   for (const text of ["", "G", "-1G", "1e3", "1,5G", "10X", "9000P"]) assert.equal(parseSize(text), undefined, text);
   for (const size of [0, 4096, 2 ** 30 + 4096, 3 * 2 ** 40]) assert.equal(parseSize(exactSize(size)), size);
   assert.deepEqual([0, 1023, 2 ** 20 - 1, 1536].map(bytes), ["0 B", "1023 B", "1 MiB", "1.5 KiB"]);
+});
+
+test("an error loses the marks of a terminal, and keeps its names and commands", () => {
+  assert.deepEqual(["leave out `encryption_key`", "1 object(s) of `a_b`; run `cairn x --y`"].map(errorText), [
+    "Leave out the encryption key.",
+    "1 object of “a_b”; run “cairn x --y”.",
+  ]);
 });
 
 test("a list is read back as it was written", () => {

@@ -177,7 +177,7 @@ const steps = {
     await go("/settings");
     await row("mds.wd.offline_tout").getByText("5 min").first().waitFor();
     const dialog = await open(page, "Change mds.wd.offline_tout", { Value: "1.5 h" });
-    assert.equal(await commandOf(dialog), "cairn config set mds.wd.offline_tout=5400");
+    assert.equal(await commandOf(dialog), "cairn config set mds.wd.offline_tout=5400s");
     await submit(dialog);
     await row("mds.wd.offline_tout").getByText("90 min").waitFor();
     await go("/audit");
