@@ -19,6 +19,7 @@ import {
   submit,
   violations,
 } from "./harness.js";
+import { truthSteps } from "./truth.js";
 
 const API = setting("CAIRN_API");
 const TOKEN = setting("CAIRN_API_TOKEN");
@@ -381,6 +382,8 @@ const steps = {
       .waitFor();
     assert.ok(await page.evaluate(() => window.isSameDocument));
   },
+
+  ...truthSteps(page, incidents),
 
   async "every page passes axe in both themes and fits 1280 pixels"() {
     await tour(page, PAGES, async () => {

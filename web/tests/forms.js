@@ -110,6 +110,3 @@ try {
 } finally {
   await browser.close();
 }
-
-// It needs the same cluster: one with an S3 gateway and without an NFS server.
-await import("./usability.js");

@@ -7,7 +7,7 @@ import { load } from "./load.js";
 
 const { cairn, quote } = await load("lib/command.ts");
 const { bytes, errorText, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
-const { overallHealth, reportedHealth } = await load("lib/health.ts");
+const { reportedHealth } = await load("lib/health.ts");
 const { isSame } = await load("lib/same.ts");
 const { lineage } = await load("pages/volumes/lineage.ts");
 const { treeOf } = await load("pages/hosts/tree.ts");
@@ -94,10 +94,7 @@ test("the tree has only the failure domains that are in use", () => {
   );
 });
 
-test("a cluster with a critical alert is not called healthy", () => {
-  const shown = (severity) => overallHealth("healthy", [{ severity }]);
-  assert.deepEqual(["warning", "critical", "super_critical"].map(shown), ["healthy", "critical", "critical"]);
-  assert.equal(overallHealth("degraded", [{ severity: "critical" }]), "degraded");
+test("a manager does not call a cluster with alerts healthy", () => {
   assert.equal(reportedHealth({ health: "healthy", alert_count: 0 }), "healthy");
   assert.equal(reportedHealth({ health: "healthy", alert_count: 1 }), "has_alerts");
 });

@@ -136,8 +136,8 @@ const steps = {
     const dialog = await open(page, "Import image");
     await dialog
       .getByLabel("Image file")
-      .setInputFiles({ name: "a.raw", mimeType: "", buffer: Buffer.from("QFI\xfb") });
-    await assert.rejects(submit(dialog), /it is a qcow2 image/);
+      .setInputFiles({ name: "a.raw", mimeType: "", buffer: Buffer.from("QFI\xfb".padEnd(512, "\0"), "latin1") });
+    await assert.rejects(submit(dialog), /starts as a qcow2 image/);
     await go("/tokens");
     const token = await open(page, "Create token", { Name: FIRST, "Only volumes with the tag": "acme" });
     await refuses(token, "KEY=VALUE");

@@ -4,7 +4,7 @@ import { type Schemas, api, call } from "../api/client";
 import { useJobs } from "../api/queries";
 import { useChoice } from "../lib/browser";
 import { cairn } from "../lib/command";
-import { bytes, capitalize, duration, sentence } from "../lib/format";
+import { bytes, capitalize, duration, errorText } from "../lib/format";
 import { Segments } from "../ui/Button";
 import { Action, ActionDialog } from "../ui/dialogs";
 import { Meter, None, When } from "../ui/display";
@@ -59,7 +59,7 @@ const COLUMNS: Columns<Job> = [
     cell: ({ subject, error }) => (
       <>
         {subject}
-        {error && <p className="muted">{sentence(error)}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
       </>
     ),
   },

@@ -98,7 +98,9 @@ function Navigation({ path, onChoose }: { path: string; onChoose: () => void }) 
       {SECTIONS.map((group, index) => (
         <ul key={index}>
           {group
-            .filter(({ audience }) => (audience ? { anyone: true, admins: isAdmin, customers: isCustomer }[audience] : seesCluster))
+            .filter(({ audience }) =>
+              audience ? { anyone: true, admins: isAdmin, customers: isCustomer }[audience] : seesCluster,
+            )
             .map(({ href, title, also }) => (
               <li key={href}>
                 <Link

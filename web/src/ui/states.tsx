@@ -25,6 +25,7 @@ const TONES: Record<string, Tone> = {
   stopped: "warn",
   warning: "warn",
   unknown: "warn",
+  blocked: "bad",
   failed: "bad",
   failing: "bad",
   stalled: "bad",

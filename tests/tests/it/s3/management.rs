@@ -309,6 +309,13 @@ fn a_form_that_is_saved_unchanged_changes_nothing() {
     drive_console("tests/forms.js");
 }
 
+#[test]
+#[ignore = "soak"]
+fn the_console_says_what_is_so_with_long_names_at_1024_pixels() {
+    needs!("node", "chromium");
+    drive_console("tests/usability.js");
+}
+
 fn drive_console(script: &str) {
     if !has_packages() {
         return;

@@ -3,7 +3,7 @@
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { listText, parseCount, parseList, sentence } from "../../lib/format";
+import { errorText, listText, parseCount, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status, When } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -36,7 +36,7 @@ const COLUMNS: Columns<Channel> = [
     cell: ({ destination, last_error: error }) => (
       <>
         {destination}
-        {error && <p className="muted">{sentence(error)}</p>}
+        {error && <p className="muted">{errorText(error)}</p>}
       </>
     ),
   },

@@ -20,8 +20,14 @@ const COUNT_PERIOD_MS = 60_000;
 
 const listUrl = (path: string) => `/directory-snapshots?${new URLSearchParams({ path })}`;
 
-function browseUrl({ path, name }: Snapshot, file = "", cursor = ""): string {
-  const parameters = new URLSearchParams({ path, name, ...(file && { file }), ...(cursor && { cursor }) });
+function browseUrl({ path, name }: Snapshot, file = "", cursor = "", search = ""): string {
+  const parameters = new URLSearchParams({
+    path,
+    name,
+    ...(file && { file }),
+    ...(cursor && { cursor }),
+    ...(search && { search }),
+  });
   return `/directory-snapshots?${parameters}`;
 }
 
@@ -116,12 +122,12 @@ function Browser({ path, name }: { path: string; name: string }) {
 
 function Entries({ snapshot, file }: { snapshot: Snapshot; file: string }) {
   const { id, path, name } = snapshot;
-  const cursor = useParameter("cursor");
+  const [cursor, search] = [useParameter("cursor"), useParameter("search")];
   const read = () =>
     largePage(
       (page) =>
         api.GET("/directory-snapshots/{name}/files", {
-          params: { path: { name }, query: { path, file_hex: file, ...page } },
+          params: { path: { name }, query: { path, file_hex: file, search: search || undefined, ...page } },
         }),
       cursor,
     );
@@ -134,13 +140,18 @@ function Entries({ snapshot, file }: { snapshot: Snapshot; file: string }) {
       Restore
     </Action>
   );
+  const entries = useLive(["snapshot-files", id, file, cursor, search], [], read, {
+    // The search field must stay while its answer is on the way.
+    placeholderData: (last, query) => (query?.queryKey[1] === id && query.queryKey[2] === file ? last : undefined),
+  });
   return (
-    <Loaded query={useLive(["snapshot-files", id, file, cursor], [], read)}>
+    <Loaded query={entries}>
       {(page) => (
         <EntryTable<Entry>
           page={page}
           cursor={cursor}
-          pageUrl={(at) => browseUrl(snapshot, file, at)}
+          isSearchedWhole
+          pageUrl={(at) => browseUrl(snapshot, file, at, search)}
           directoryUrl={(entry) => browseUrl(snapshot, entry.file_hex)}
           rowKey={(entry) => entry.file_hex}
           actions={actions}

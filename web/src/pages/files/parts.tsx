@@ -71,6 +71,8 @@ interface EntriesProps<T> {
   page: { items: T[]; next_cursor?: string | null };
   /** That of this page. */
   cursor: string;
+  /** The server has searched all pages. */
+  isSearchedWhole?: boolean;
   /** The URL of a page of this directory. */
   pageUrl: (cursor?: string) => string;
   directoryUrl: (entry: T) => string;
@@ -78,7 +80,8 @@ interface EntriesProps<T> {
   actions: (entry: T) => ReactNode;
 }
 
-export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUrl, rowKey, actions }: EntriesProps<T>) {
+export function EntryTable<T extends Entry>(props: EntriesProps<T>) {
+  const { page, cursor, isSearchedWhole, pageUrl, directoryUrl, rowKey, actions } = props;
   const { next_cursor } = page;
   const search = useParameter("search").toLowerCase();
   const items = page.items.filter(({ name }) => name.toLowerCase().includes(search));
@@ -102,7 +105,11 @@ export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUr
   return (
     <>
       <div className="body">
-        <Search name="search" label={cursor || next_cursor ? "Search this page" : "Search this directory"} />
+        {isSearchedWhole ? (
+          <Search name="search" label="Search this directory" resets="cursor" />
+        ) : (
+          <Search name="search" label={cursor || next_cursor ? "Search this page" : "Search this directory"} />
+        )}
       </div>
       <Table
         label="Files"
@@ -112,7 +119,7 @@ export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUr
         empty={<Empty title={search ? "No name matches" : cursor ? "No further entries" : "This directory is empty"} />}
       />
       <Pager cursor={cursor} next={next_cursor} url={pageUrl}>
-        This directory has several pages. Each is sorted and searched by itself.
+        This directory has several pages. {!isSearchedWhole && "Each is sorted and searched by itself."}
       </Pager>
     </>
   );

@@ -170,7 +170,7 @@ export function S3Status() {
                   Compression: scheme.compression === "zstd" ? "zstd" : "Off",
                   Users: count(users),
                   Buckets: count(buckets),
-                  Objects: count(usage.objects),
+                  "Objects and versions": count(usage.objects),
                   Size: bytes(usage.bytes),
                   "Access log": access_log ? "On" : "Off",
                 }}

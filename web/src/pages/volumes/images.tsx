@@ -20,7 +20,6 @@ type Format = "raw" | "qcow2";
 const THROUGH_MANAGER = managedCluster !== null && "Images do not pass through a manager. Use the cluster’s console.";
 /** The server tells the format and checks the header from this many bytes. */
 const HEAD_SIZE = 512;
-const QCOW2_MAGIC = "QFI";
 
 export function ImportAction() {
   return (
@@ -73,12 +72,9 @@ function ImportVolume() {
   };
   const run = async () => {
     if (!file) return;
-    if (format.value === "" && /\.raw$/i.test(file.name) && (await file.slice(0, 3).text()) === QCOW2_MAGIC) {
-      throw new Error("The file is named as a raw image, but it is a qcow2 image. Choose the format.");
-    }
     const own = { name: name.value, format: format.value, encryption_key: key.value, template: template.value, tag };
     const qos = JSON.stringify(settings.changes.qos);
-    const parameters = { ...own, ...settings.changes, qos, force: force.value || undefined };
+    const parameters = { ...own, ...settings.changes, qos, file_name: file.name, force: force.value || undefined };
     // A browser reads no answer until it has sent the whole file.
     await post({ ...parameters, dry_run: true }, file.slice(0, HEAD_SIZE));
     const [page, ask] = [location.href, askBeforeLeaving.bind(null)];
