@@ -1,9 +1,9 @@
 //! Users and tokens.
 
 use crate::prelude::*;
-use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, CreatedToken, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
+use cairn_admin::access::{Caller, Role};
 use cairn_service::Batch;
 
 pub fn routes() -> OpenApiRouter<App> {
@@ -62,17 +62,24 @@ async fn update_user(
     Path(name): Path<String>,
     Json(new): Json<UserUpdate>,
 ) -> ApiResult<Json<User>> {
-    let is_own = caller.user.as_deref() == Some(name.as_str()) && !caller.is_from_provider();
-    if let Some(role) = new.role.filter(|_| is_own) {
-        let all = users::list(&app.store).await?;
-        users::check_demotion(&all, &name, role)?;
+    if let Some(role) = new.role {
+        check_own_role(&app, &caller, &name, role).await?;
     }
     Ok(Json(users::update(&app.store, Batch::new(), &name, new.role, new.password.as_deref()).await?))
 }
 
+/// Keeps the only administrator from locking everybody out.
+async fn check_own_role(app: &App, caller: &Caller, name: &str, role: Role) -> ApiResult<()> {
+    if caller.user.as_deref() == Some(name) && !caller.is_from_provider() {
+        users::check_demotion(&users::list(&app.store).await?, name, role)?;
+    }
+    Ok(())
+}
+
 /// Deletes a user, with the user's tokens and sessions.
 #[utoipa::path(delete, path = "/users/{name}", tag = "users", params(("name" = String, Path)), responses((status = 204)))]
-async fn delete_user(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+async fn delete_user(Admin(caller): Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    check_own_role(&app, &caller, &name, Role::Viewer).await?;
     users::delete(&app.store, Batch::new(), &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
