@@ -240,6 +240,14 @@ const steps = {
     assert.equal((await json(`s3 object list ${FIRST} --recursive`)).length, 3);
   },
 
+  async "an overwritten version of an object is restored"() {
+    await shell("for text in old new; do printf $text | cairn s3 object upload $FIRST letter - --overwrite; done");
+    await go(`/s3/buckets/${FIRST}?show=versions&starts=letter`);
+    await page.getByRole("button", { name: /^Restore letter/ }).click();
+    await submit(page.getByRole("dialog"));
+    assert.equal(await shell("cairn s3 object download $FIRST letter -"), "old");
+  },
+
   async "no page hides a part of a long name, a badge or an action"() {
     const policy = {
       Statement: [{ Effect: "Allow", Principal: "*", Action: "s3:GetObject", Resource: `arn:aws:s3:::${FIRST}/*` }],

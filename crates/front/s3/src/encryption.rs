@@ -13,8 +13,8 @@ use hyper::StatusCode;
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration};
 
-const ALGORITHM: &str = "x-amz-server-side-encryption";
-const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+pub const ALGORITHM: &str = "x-amz-server-side-encryption";
+pub const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const BUCKET_KEY: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// Marks an object whose writer asked for a bucket key. That only saves calls of Amazon's key service.

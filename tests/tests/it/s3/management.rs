@@ -81,7 +81,12 @@ fn versions_are_listed_read_and_deleted(api: &Api, s3: &S3) {
     assert_eq!(json!(seen), json!([["delete_marker", true, null], ["object", false, 0], ["object", false, 3]]));
     let at = |version: &Value| format!("&version={}", version.as_str().expect("a version"));
     assert_eq!(follow(s3, &share(api, "doc", &at(&first), 60).expect(201)).ok().text(), "one");
-    for version in [&all[0]["version"], &second] {
+    let restore = |version| api.post(&format!("{BUCKET}/object-restores?key=doc{}", at(version)), json!({}));
+    restore(&all[0]["version"]).expect_problem(404, "not_found");
+    let third = restore(&first).expect(200)["version"].clone();
+    assert_eq!(api.get(&object("doc", "")).text, "one");
+    assert_eq!(restore(&third).expect(200)["version"], third, "the latest version is not copied");
+    for version in [&third, &all[0]["version"], &second] {
         api.delete(&object("doc", &at(version))).expect(204);
     }
     assert_eq!(api.get(&object("doc", "")).text, "one");
@@ -163,7 +168,7 @@ fn only_admins_reach_objects_and_their_keys(cluster: &Cluster, admin: &Api) {
             POST /links?key=doc, GET /settings, PUT /policy, DELETE /policy, PUT /lifecycle, PUT /versioning, \
             GET /object-details?key=doc, PATCH /object-details?key=doc, GET /folder?prefix=a/, \
             DELETE /folder?prefix=a/, GET /archive, PUT /encryption, DELETE /encryption, PUT /object-lock, \
-            PUT /public-access, PATCH ";
+            POST /object-restores?key=doc&version=null, PUT /public-access, PATCH ";
         let of_bucket = of_bucket.split(", ").map(|request| request.replacen(' ', &format!(" {BUCKET}"), 1));
         let others = ["POST /s3/keys", "POST /s3/users", "POST /s3/users/ann/keys", "PATCH /s3/users/ann"];
         for request in of_bucket.chain(others.map(str::to_owned)) {

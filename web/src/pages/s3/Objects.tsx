@@ -18,7 +18,7 @@ import { type Chosen, useDrop } from "./dropping";
 import { ShareObject, download } from "./objectActions";
 import { ObjectDetails } from "./ObjectDetails";
 import { THROUGH_MANAGER, bucketUrl } from "./shared";
-import { Undelete } from "./Undelete";
+import { RestoreVersion, Undelete } from "./Undelete";
 import { UploadObjects } from "./UploadObjects";
 
 const PAGE_SIZE = 100;
@@ -85,7 +85,12 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
     query.versions && { title: "Version", width: 160, cell: ({ version }) => version && <code>{version}</code> },
     { title: "Size", kind: "number", width: 100, cell: ({ size }) => (size == null ? <None /> : bytes(size)) },
     { title: "Modified", width: 140, cell: ({ modified }) => <When seconds={modified} /> },
-    { title: "Actions", kind: "actions", width: 280, cell: (entry) => <Actions {...place} entry={entry} /> },
+    {
+      title: "Actions",
+      kind: "actions",
+      width: place.versions ? 350 : 280,
+      cell: (entry) => <Actions {...place} entry={entry} />,
+    },
   ];
   const empty = (
     <Empty title={starts ? "No name starts with this" : "No objects"}>
@@ -180,6 +185,11 @@ function Actions({ entry, info, ...place }: Place & { entry: Entry }) {
       )}
       {place.versions && (kind === "folder" || (kind === "delete_marker" && entry.latest)) && (
         <Action needs="admin" label={`Restore ${name}`} dialog={<Undelete {...subject} />}>
+          Restore
+        </Action>
+      )}
+      {place.versions && kind === "object" && !entry.latest && (
+        <Action needs="admin" label={`Restore ${name}`} dialog={<RestoreVersion {...subject} />}>
           Restore
         </Action>
       )}

@@ -1,4 +1,4 @@
-// Bringing back a deleted object or folder of a bucket that keeps versions.
+// Bringing back an old version, or a deleted object or folder, of a bucket that keeps versions.
 
 import { type Schemas, api, call, largePage, messageOf } from "../../api/client";
 import { inTurn, useOnce } from "../../api/seen";
@@ -54,6 +54,23 @@ export function Undelete({ bucket, entry: { key: prefix, kind } }: Subject) {
       }}
     >
       {data ? <p>{`This removes the delete markers of ${objects}. No content is deleted.`}</p> : !error && <Skeleton />}
+    </ActionDialog>
+  );
+}
+
+export function RestoreVersion({ bucket, entry: { key, version } }: Subject) {
+  const params = { path: { name: bucket }, query: { key, version: version ?? "null" } };
+  return (
+    <ActionDialog
+      title={`Restore ${key}`}
+      submit="Restore"
+      command={cairn("s3 object restore", [bucket, key], { "version-id": params.query.version })}
+      run={async () => {
+        await call(api.POST("/s3/buckets/{name}/object-restores", { params }));
+        return `Restored ${key}.`;
+      }}
+    >
+      <p>A copy of this version becomes the latest. All versions stay.</p>
     </ActionDialog>
   );
 }

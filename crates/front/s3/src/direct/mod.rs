@@ -14,6 +14,7 @@ mod protection;
 mod rules;
 mod settings;
 mod upload;
+mod versions;
 mod website;
 
 pub use amazon::AmazonLifecycle;

@@ -1,7 +1,7 @@
 //! The operations of S3. `s3s` answers `NotImplemented` for those that are not listed here.
 
 pub mod buckets;
-mod copy;
+pub mod copy;
 pub mod delete;
 mod feeds;
 mod listings;

@@ -36,6 +36,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_s3_objects = Nothing))
         .routes(routes!(download_s3_object = Nothing, upload_s3_object = Named, delete_s3_object = Named))
         .routes(routes!(get_s3_object_details = Nothing, update_s3_object = Nothing))
+        .routes(routes!(restore_s3_object = Nothing))
         .routes(routes!(share_s3_object = Nothing))
 }
 
@@ -124,6 +125,16 @@ struct ObjectQuery {
     key: String,
     /// The id of a version.
     version: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct VersionQuery {
+    /// The key of the object.
+    key: String,
+    /// The id of a version.
+    version: String,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -312,6 +323,17 @@ async fn update_s3_object(
 ) -> ApiResult<StatusCode> {
     bucket.access.change(ObjectName { key, version }, change).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Makes a copy of an old version, of up to 5 GiB, the latest. All versions stay. It needs the role admin.
+#[utoipa::path(post, path = "/s3/buckets/{name}/object-restores", tag = "s3",
+    params(("name" = String, Path), VersionQuery), responses((status = 200, body = StoredObject)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("restore", "a version of an object in S3 bucket $1")))))]
+async fn restore_s3_object(
+    bucket: AdminBucket,
+    Query(VersionQuery { key, version }): Query<VersionQuery>,
+) -> ApiResult<Json<StoredObject>> {
+    Ok(Json(bucket.access.restore(key, version).await?))
 }
 
 /// Makes a presigned URL of a gateway, with which anyone can download an object until it expires.

@@ -103,6 +103,17 @@ pub enum ObjectCommand {
         #[arg(long, short, conflicts_with = "version_id")]
         recursive: bool,
     },
+    /// Makes a copy of an old version the latest. All versions stay.
+    #[command(add = Facts::changes("POST /s3/buckets/{name}/object-restores", Destroys::Nothing))]
+    Restore {
+        /// The name of the bucket.
+        bucket: String,
+        /// The key of the object.
+        key: String,
+        /// The id of the version, as `list --versions` shows it.
+        #[arg(long, value_name = "ID")]
+        version_id: String,
+    },
     /// Prints a URL with which anyone can download an object until it expires.
     #[command(add = Facts::changes("POST /s3/buckets/{name}/links", Destroys::Nothing))]
     Share {
@@ -186,6 +197,11 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
             folders::download(context, &object.bucket, &object.key, file)
         }
         ObjectCommand::Download { object, file, recursive: false } => download(context, object, file).map(Report::from),
+        ObjectCommand::Restore { bucket, key, version_id } => {
+            let stored =
+                with_bucket(context, bucket, async |it| Ok(it.restore(key.clone(), version_id.clone()).await?))?;
+            Ok(Report::new(stored, |it| println!("restored {}", escape(&it.key))))
+        }
         ObjectCommand::Share { object, expires_in, endpoint } => {
             let new = NewLink { expires_in_seconds: *expires_in, endpoint: endpoint.clone() };
             let link = with_bucket(context, &object.bucket, async |it| Ok(it.share(object.name(), new).await?))?;
