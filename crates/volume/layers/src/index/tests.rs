@@ -1,8 +1,10 @@
 use super::*;
+use std::sync::LazyLock;
 
 const WIDTH: u64 = 8;
 /// A page with the packed numbers from 4 on, and its 15 stored blocks. `tests/fixtures/README.md` has its content.
-const FIXTURE: &[u8] = include_bytes!("../../../../../tests/fixtures/sealed-index-3.bin");
+static FIXTURE: LazyLock<Vec<u8>> =
+    LazyLock::new(|| std::fs::read("../../../tests/fixtures/sealed-index-3.bin").unwrap());
 const FIXTURE_BLOCKS: [Blocks; 5] = [0..8, 9..11, 13..16, 18..20, 32..40];
 
 fn listed(page: &IndexPage, blocks: Blocks) -> Vec<Kept> {
@@ -72,7 +74,7 @@ fn every_run_of_a_stored_compressed_page_reads_as_it_was_written() {
     assert!(IndexPage::encode(4, &present, &[(0, 5), (9, 3), (32, 5)])[..] == FIXTURE[..BLOCK_SIZE]);
     for blocks in (0..42).flat_map(|start| (start + 1..=42).map(move |end| start..end)) {
         let expected = blocks.clone().map(|block| if present.contains(&block) { block as u8 + 1 } else { 0 });
-        assert_eq!(read(&page, FIXTURE, blocks.clone()), Some(expected.collect()), "{blocks:?}");
+        assert_eq!(read(&page, &FIXTURE, blocks.clone()), Some(expected.collect()), "{blocks:?}");
     }
     assert_eq!(page.packed(&(14..15)), 9..12, "a read of one block needs one unit");
 }
@@ -93,7 +95,7 @@ fn a_compressed_unit_is_in_each_of_its_stripes_and_goes_with_either() {
     let page = IndexPage::decode(&stored, 19).unwrap();
     assert_eq!(kept(&page, 0..12), [(1, 0..0), (1, 9..11)]);
     assert_eq!(counts(&page), [0, 8, 3], "the second stripe can still be found whole");
-    assert_eq!(read(&page, FIXTURE, 6..10), Some(vec![0, 0, 0, 10]));
+    assert_eq!(read(&page, &FIXTURE, 6..10), Some(vec![0, 0, 0, 10]));
 }
 
 #[test]
@@ -102,6 +104,6 @@ fn a_unit_that_saves_nothing_or_expands_beyond_its_size_is_damage() {
     assert!(IndexPage::decode(&IndexPage::encode(4, &present, &[(18, 2)]), 99).is_none());
     present.remove(15..16);
     let page = IndexPage::decode(&IndexPage::encode(4, &present, &[(0, 5), (9, 3), (32, 5)]), 19).unwrap();
-    assert_eq!(read(&page, FIXTURE, 9..10), None);
-    assert_eq!(read(&page, FIXTURE, 7..8), Some(vec![8]));
+    assert_eq!(read(&page, &FIXTURE, 9..10), None);
+    assert_eq!(read(&page, &FIXTURE, 7..8), Some(vec![8]));
 }
