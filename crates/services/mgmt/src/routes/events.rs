@@ -2,6 +2,7 @@
 
 use crate::http::page::{Order, cursor};
 use crate::prelude::*;
+use cairn_admin::access::Role;
 use cairn_admin::audit::index::{MAILBOX, REQUESTS};
 use cairn_admin::audit::search::{self, Entry, Filter, Search};
 use cairn_admin::events::{self, Event};
@@ -108,7 +109,7 @@ async fn list_events(
             let (found, next) = events::search(client, from, newest_first, limit, |it| query.matches(it)).await?;
             (search::select(client, &search.filter, found, role).await?, next)
         } else {
-            let indexed = index.candidates(client, &search).await?;
+            let indexed = index.candidates(client, &search, role).await?;
             search::page(client, &search, indexed, limit, role).await?
         };
         entries.retain(|(event, _)| query.matches(event));
@@ -142,7 +143,7 @@ async fn answer_searches(app: &App) -> cairn_admin::Result<()> {
         for request in inbox.open(&app.store).await? {
             let index = Arc::clone(&app.audit_index);
             let search = request.value;
-            let find = async move |local: Local| index.candidates(&local.client, &search).await;
+            let find = async move |local: Local| index.candidates(&local.client, &search, Role::Admin).await;
             if let Some(candidates) = app.handle.run(find).await? {
                 inbox.answer(&app.store, &request.key, candidates).await?;
             }

@@ -1,9 +1,11 @@
 //! An index of the audit log in the memory of a management instance. Commands ask it through a mailbox.
 
 use super::Audit;
-use super::search::{CANDIDATES_MAX, Candidates, Search, bare_name, recorded};
+use super::search::{CANDIDATES_MAX, Candidates, Search, bare_name, recorded, user_names};
 use super::terms::Terms;
-use crate::{Result, events};
+use crate::Result;
+use crate::access::Role;
+use crate::events::{self, names};
 use cairn_client::LocalClient;
 use cairn_env_real::runtime;
 use cairn_macros::boxed;
@@ -40,6 +42,8 @@ struct Rows {
     rows: VecDeque<Row>,
     dropped: u64,
     newest: u64,
+    /// The time of the event `newest`, by which it is recognized.
+    newest_ns: u64,
 }
 
 /// One object of one event.
@@ -49,16 +53,23 @@ struct Row {
     user: u32,
     action: u32,
     object: u32,
+    /// The least role that sees the object. Otherwise the cursor of a page would tell of hidden names.
+    role: Role,
 }
 
 impl Index {
     /// Reads up to `pages` pages of new events. Returns true if it has reached the end of the log.
     pub async fn catch_up(&self, client: &LocalClient, pages: usize) -> Result<bool> {
+        self.forget_lost(client).await?;
         for _ in 0..pages {
             let newest = self.rows().newest;
             let page = events::after(client, newest, LIST_MAX as u32).await?;
             let audits = events::audits(client, &page).await?;
             let mut rows = self.rows();
+            // Another reader has started the index anew.
+            if rows.newest < newest {
+                continue;
+            }
             for event in &page {
                 rows.add(event, audits.get(&event.number), ROWS_MAX);
             }
@@ -69,10 +80,30 @@ impl Index {
         Ok(false)
     }
 
+    /// The log loses its start to retention, and its end to a recovery of the metadata, which uses the numbers again.
+    async fn forget_lost(&self, client: &LocalClient) -> Result<()> {
+        let (newest, newest_ns) = {
+            let rows = self.rows();
+            (rows.newest, rows.newest_ns)
+        };
+        let oldest = events::after(client, 0, 1).await?.pop().map_or(0, |event| event.number);
+        let known = events::after(client, newest.saturating_sub(1), 1).await?.pop();
+        let mut rows = self.rows();
+        if known.is_none_or(|event| event.number == newest && event.wall_ns != newest_ns) {
+            *rows = Rows::default();
+        }
+        let expired = rows.rows.partition_point(|row| row.number < oldest);
+        rows.rows.drain(..expired);
+        if rows.dropped < oldest {
+            rows.dropped = 0;
+        }
+        Ok(())
+    }
+
     /// None while the index is being built, and for the part of the log that it has dropped.
-    pub async fn candidates(&self, client: &LocalClient, search: &Search) -> Result<Option<Candidates>> {
+    pub async fn candidates(&self, client: &LocalClient, search: &Search, role: Role) -> Result<Option<Candidates>> {
         let is_current = self.catch_up(client, PAGES_BEHIND_MAX).await?;
-        Ok(if is_current { self.rows().candidates(search) } else { None })
+        Ok(if is_current { self.rows().candidates(search, role) } else { None })
     }
 
     fn rows(&self) -> MutexGuard<'_, Rows> {
@@ -110,48 +141,56 @@ impl Rows {
             return;
         }
         self.newest = event.number;
+        self.newest_ns = event.wall_ns;
         let Some(audit) = recorded(event, audit).filter(|_| events::is_audit(event)) else { return };
         let Terms { action, mut objects } = Terms::of(&audit);
         if objects.is_empty() {
             objects.push(String::new());
         }
         let time = Timestamp::from_nanos(event.wall_ns);
-        let user = hash(bare_name(&audit.user));
         let action = hash(action);
+        let shown = [Role::Viewer, Role::Operator].map(|role| {
+            let mut audit = audit.clone();
+            names::hide_from(role, &mut event.clone(), Some(&mut audit));
+            (role, Terms::of(&audit).objects)
+        });
         for object in objects {
-            if self.rows.len() == rows_max
-                && let Some(oldest) = self.rows.pop_front()
-            {
-                self.dropped = oldest.number;
+            let role = shown.iter().find(|(_, seen)| seen.contains(&object)).map_or(Role::Admin, |(role, _)| *role);
+            for user in user_names(&audit).map(hash) {
+                if self.rows.len() == rows_max
+                    && let Some(oldest) = self.rows.pop_front()
+                {
+                    self.dropped = oldest.number;
+                }
+                self.rows.push_back(Row { number: event.number, time, user, action, object: hash(&object), role });
             }
-            self.rows.push_back(Row { number: event.number, time, user, action, object: hash(&object) });
         }
     }
 
-    fn candidates(&self, search: &Search) -> Option<Candidates> {
+    fn candidates(&self, search: &Search, role: Role) -> Option<Candidates> {
         let first_after = |number: u64| self.rows.partition_point(|row| row.number <= number);
         if !search.newest_first {
             let from = search.from.unwrap_or(0);
-            return (from >= self.dropped).then(|| matching(&mut self.rows.range(first_after(from)..), search));
+            return (from >= self.dropped).then(|| matching(&mut self.rows.range(first_after(from)..), search, role));
         }
         let last = search.from.unwrap_or(u64::MAX).saturating_sub(1);
         if last <= self.dropped {
             return None;
         }
-        let found = matching(&mut self.rows.range(first_after(self.dropped)..first_after(last)).rev(), search);
+        let found = matching(&mut self.rows.range(first_after(self.dropped)..first_after(last)).rev(), search, role);
         let rest = (self.dropped > 0).then_some(self.dropped + 1);
         Some(Candidates { next: found.next.or(rest), ..found })
     }
 }
 
-fn matching(rows: &mut dyn Iterator<Item = &Row>, search: &Search) -> Candidates {
+fn matching(rows: &mut dyn Iterator<Item = &Row>, search: &Search, role: Role) -> Candidates {
     let filter = &search.filter;
     let user = filter.user.as_deref().map(bare_name).map(hash);
     let action = filter.action.as_deref().map(hash);
     let object = filter.object.as_deref().map(hash);
     let mut numbers = Vec::new();
     for row in rows {
-        let is_match = object.is_none_or(|object| object == row.object)
+        let is_match = object.is_none_or(|object| object == row.object && row.role <= role)
             && user.is_none_or(|user| user == row.user)
             && action.is_none_or(|action| action == row.action)
             && filter.covers(row.time);
@@ -178,7 +217,7 @@ mod tests {
     }
 
     fn find(rows: &Rows, filter: Filter, from: Option<u64>, newest_first: bool) -> Option<(Vec<u64>, Option<u64>)> {
-        rows.candidates(&Search { filter, from, newest_first }).map(|found| (found.numbers, found.next))
+        rows.candidates(&Search { filter, from, newest_first }, Role::Admin).map(|found| (found.numbers, found.next))
     }
 
     #[test]
@@ -191,7 +230,8 @@ mod tests {
         let object = hash("vm");
         for number in 2..=1_000_000_u64 {
             let (user, action) = common[number as usize % 2];
-            rows.rows.push_back(Row { number, time: Timestamp::from_secs(number), user, action, object });
+            let time = Timestamp::from_secs(number);
+            rows.rows.push_back(Row { number, time, user, action, object, role: Role::Viewer });
         }
         assert_eq!(find(&rows, filter("db", "", ""), None, true), Some((vec![1], None)));
         assert_eq!(find(&rows, filter("", "ann", "delete"), None, true), Some((vec![1], None)));

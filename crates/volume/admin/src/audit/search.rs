@@ -77,6 +77,12 @@ pub(super) fn bare_name(user: &str) -> &str {
     user.rsplit_once(':').map_or(user, |(_, name)| name)
 }
 
+/// The names under which an event is found: its user's, and that of the person behind `sudo` or a plug-in.
+pub(super) fn user_names(audit: &Audit) -> impl Iterator<Item = &str> {
+    let requester = audit.origin.split_once(" for ").filter(|_| audit.user.starts_with("cli:"));
+    std::iter::once(bare_name(&audit.user)).chain(requester.and_then(|(_, rest)| rest.split(' ').next()))
+}
+
 /// What an audit event records. An old one has only its text.
 pub(super) fn recorded(event: &ClusterEvent, audit: Option<&Audit>) -> Option<Audit> {
     audit.cloned().or_else(|| prose_fallback::audit(&event.text))
@@ -105,7 +111,7 @@ impl Filter {
         let Some(audit) = recorded(event, audit).filter(|_| events::is_audit(event)) else { return false };
         let terms = Terms::of(&audit);
         self.covers(Timestamp::from_nanos(event.wall_ns))
-            && self.user.as_deref().is_none_or(|user| user == audit.user || user == bare_name(&audit.user))
+            && self.user.as_deref().is_none_or(|user| user == audit.user || user_names(&audit).any(|it| it == user))
             && self.action.as_deref().is_none_or(|action| action == terms.action)
             && self.object.as_ref().is_none_or(|object| terms.objects.contains(object))
     }
@@ -139,7 +145,7 @@ pub async fn page(
 ) -> Result<(Vec<Entry>, Option<u64>)> {
     let Candidates { numbers, next } = match indexed {
         Some(candidates) => candidates,
-        None => scan(client, search).await?,
+        None => scan(client, search, role).await?,
     };
     let mut entries = Vec::new();
     for batch in numbers.chunks(BATCH_SIZE) {
@@ -155,8 +161,15 @@ pub async fn page(
     Ok((entries, next))
 }
 
-async fn scan(client: &LocalClient, search: &Search) -> Result<Candidates> {
-    let may_match = |event: &ClusterEvent| search.filter.may_match(event);
+async fn scan(client: &LocalClient, search: &Search, role: Role) -> Result<Candidates> {
+    // The cursor depends on the number of candidates, so a hidden name must not make one.
+    let may_match = |event: &ClusterEvent| {
+        search.filter.may_match(event) && {
+            let mut shown = event.clone();
+            names::hide_from(role, &mut shown, None);
+            search.filter.may_match(&shown)
+        }
+    };
     let (found, next) = events::search(client, search.from, search.newest_first, CANDIDATES_MAX, may_match).await?;
     Ok(Candidates { numbers: found.iter().map(|event| event.number).collect(), next })
 }
@@ -202,6 +215,14 @@ pub(super) mod tests {
             assert_eq!([filter.matches(&event, Some(&audit)), filter.matches(&event, None)], [expected; 2]);
             assert!(!expected || filter.may_match(&event), "{filter:?}");
         }
+    }
+
+    #[test]
+    fn a_command_is_found_under_the_user_of_sudo() {
+        let (event, mut audit) = entry(10, "cli:root", "volume delete vm1 --yes");
+        audit.origin = "on a for bob from 10.0.0.7".to_owned();
+        let is_found = |user| filter("", user, "").matches(&event, Some(&audit));
+        assert_eq!(["root", "bob", "a"].map(is_found), [true, true, false]);
     }
 
     #[test]

@@ -73,6 +73,9 @@ fn of_command(words: &[String]) -> Terms {
     // One or two nouns precede the verb, and the first may look like a verb, as in `export create`.
     let verb = [1, 2, 0].into_iter().find_map(|index: usize| Some((index, action_of(plain.get(index)?)?)));
     let (index, action) = verb.unwrap_or((0, "set"));
+    // After a verb that is no action, or after one of `cairn` itself, a name such as `test-env` passes for the verb.
+    let is_short = plain.first().is_some_and(|word| ["clone", "set-attr"].contains(&word.as_str()));
+    let index = if is_short { 0 } else { index.min(1) };
     objects.extend(plain.into_iter().skip(index + 1));
     Terms { action, objects }
 }
@@ -131,7 +134,7 @@ mod tests {
             (r"-c|one|volume|delete|'it'\''s mine'|-y", "delete: it's mine"),
             ("volume|create|delete|1G", "create: 1G, delete"),
             ("export|create|vm1", "create: vm1"),
-            ("s3|bucket|set-public-access|b|allowed", "set: allowed, b"),
+            ("s3|bucket|set-public-access|b|allowed", "set: allowed, b, set-public-access"),
             ("iscsi|lun-add|'--target=db'", "create: db"),
             ("volume|clone|a@s|b", "clone: a, a@s, b, s"),
             ("rm-cs|1025", "delete: 1025"),
