@@ -226,7 +226,7 @@ pub fn health_word(stat: &ClusterStat) -> &'static str {
     match stat.health {
         ClusterHealth::Healthy | ClusterHealth::Degraded if is_io_waiting => "blocked",
         ClusterHealth::Healthy if stat.cs.iter().all(|cs| cs.state == CsState::Dropped) => "degraded",
-        ClusterHealth::Healthy if is_full(stat) => "degraded",
+        ClusterHealth::Healthy if is_full(stat) || full_server(stat).is_some() => "degraded",
         ClusterHealth::Healthy => "healthy",
         ClusterHealth::Degraded => "degraded",
         ClusterHealth::Failed => "failed",
@@ -236,7 +236,16 @@ pub fn health_word(stat: &ClusterStat) -> &'static str {
 
 /// True when new data is refused, or is about to be.
 pub fn is_full(stat: &ClusterStat) -> bool {
-    u128::from(stat.used) * 100 >= u128::from(stat.capacity.max(1)) * FULL_PERCENT
+    is_filled(stat.used, stat.capacity)
+}
+
+/// A chunk server that takes no new chunks. Its tier or its failure domain can run out long before the cluster does.
+pub fn full_server(stat: &ClusterStat) -> Option<&CsInfo> {
+    stat.cs.iter().find(|cs| cs.state == CsState::Active && is_filled(cs.stats.used, cs.stats.capacity))
+}
+
+fn is_filled(used: u64, capacity: u64) -> bool {
+    u128::from(used) * 100 >= u128::from(capacity.max(1)) * FULL_PERCENT
 }
 
 /// The raw bytes that are free on the chunk servers that serve.

@@ -351,9 +351,13 @@ async fn create_from(
     if tag.is_none() && !(new.keys.is_empty() && new.templates.is_empty()) {
         return Err(needs_tag());
     }
-    if let Some(name) = scope.project().map(str::to_owned) {
+    if let Some(name) = scope.project() {
         // With a misspelled project, the token would create volumes outside every quota.
-        store.handle().ask(ask::projects::Describe { name }).await?;
+        // `Describe` would be refused until the upgrade from 0.5.0 is finalized.
+        let projects = store.handle().ask(ask::projects::List).await?;
+        if projects.iter().all(|(project, _)| project.name != name) {
+            return Err(Error::NotFound(format!("no project is named `{name}`; see `cairn project list`")));
+        }
     }
     let created_at = clock::wall();
     let expiry = |seconds: u64| {

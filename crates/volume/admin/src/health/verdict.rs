@@ -1,7 +1,7 @@
 //! The one health of a cluster, with its reason. It has no memory, so it ends with its cause, unlike an alert.
 
 use super::VolumeHealth;
-use crate::cluster::{health_word, is_full, mds_label};
+use crate::cluster::{full_server, health_word, is_full, mds_label};
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use serde::Serialize;
@@ -56,10 +56,18 @@ impl Verdict {
         let mut at_risk = Vec::from_iter(volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded));
         at_risk.cold_sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
         let named = at_risk.iter().take(VOLUMES_NAMED_MAX);
+        let damaged = at_risk.first().filter(|it| state == "degraded" && it.1 == VolumeHealth::Damaged);
+        let (reason, next_step) = match damaged {
+            Some((name, _)) if down_server(stat).is_none() => {
+                (format!("Data is lost in {name}"), step("See what is lost", "cairn damage list"))
+            }
+            Some((name, _)) => (format!("Data of {name} cannot be read"), next_step(stat, state)),
+            None => (reason(stat, state), next_step(stat, state)),
+        };
         Self {
             state,
-            reason: (!is_healthy).then(|| reason(stat, state)),
-            next_step: (!is_healthy).then(|| next_step(stat, state)),
+            reason: (!is_healthy).then_some(reason),
+            next_step: (!is_healthy).then_some(next_step),
             volumes_at_risk: named.map(|it| VolumeAtRisk { name: it.0.clone(), health: it.1 }).collect(),
             volumes_at_risk_count: at_risk.len(),
             volumes_unexamined_count: volumes.iter().filter(|(_, health)| *health == VolumeHealth::Unknown).count(),
@@ -106,14 +114,18 @@ fn reason(stat: &ClusterStat, state: &str) -> String {
             "unreachable" | "stopped" => format!("{} is down", mds.mds),
             label => format!("{} is {label}", mds.mds),
         }
+    } else if let Some(cs) = full_server(stat) {
+        format!("{} on {} is full", cs.cs, cs.location.host_name)
     } else {
         "A server or the network has a fault, or data is damaged or misplaced".to_owned()
     }
 }
 
+fn step(text: &str, command: &str) -> NextStep {
+    NextStep { text: text.to_owned(), command: command.to_owned(), server: None }
+}
+
 fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
-    let step =
-        |text: &str, command: &str| NextStep { text: text.to_owned(), command: command.to_owned(), server: None };
     if state == "unknown" {
         step("Wait for the chunk servers to report", "cairn stat")
     } else if has_no_servers(stat) {
@@ -127,6 +139,8 @@ fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
         step(&format!("Check {}", mds.mds), &format!("cairn explain {}", mds.mds.0))
     } else if stat.chunks.replicating > 0 {
         step("Wait for the repair", "cairn stat")
+    } else if full_server(stat).is_some() {
+        step("Delete data, or add a disk", "cairn space")
     } else {
         step("See what needs attention", "cairn explain")
     }
