@@ -1,7 +1,7 @@
 // The first page: health, capacity, performance, alerts and jobs.
 
 import { Link } from "wouter";
-import { type Schemas, api, call, useError, useLive } from "../api/client";
+import { ApiError, type Schemas, api, call, useError, useLive } from "../api/client";
 import { GAUGE_PERIOD_MS, useAlerts, useCluster, useExplanation, useJobs } from "../api/queries";
 import { Performance } from "../charts/Performance";
 import { clock } from "../lib/browser";
@@ -43,9 +43,21 @@ export function Overview() {
   );
 }
 
+/** A manager is upgraded first, so it also shows clusters of 0.5.0, which have only the word. */
+async function readHealth(): Promise<Schemas["ClusterHealth"]> {
+  try {
+    return await call(api.GET("/cluster/health"));
+  } catch (error) {
+    if (!(error instanceof ApiError) || error.status !== 404) throw error;
+    const { health: state } = await call(api.GET("/cluster"));
+    return { state, volumes_at_risk: [], volumes_at_risk_count: 0, volumes_unexamined_count: 0 };
+  }
+}
+
 function Health() {
-  const read = () => call(api.GET("/cluster/health"));
-  const query = useLive(["health"], ["cluster", "servers", "volumes"], read, { refetchInterval: GAUGE_PERIOD_MS });
+  const query = useLive(["health"], ["cluster", "servers", "volumes"], readHealth, {
+    refetchInterval: GAUGE_PERIOD_MS,
+  });
   // Without the metadata servers the last known health says nothing, but the explanation still helps.
   const isUnknown = useError(query) !== null;
   const explanation = useExplanation().data;
@@ -177,7 +189,7 @@ function Capacity({ cluster }: { cluster: Cluster }) {
       <Figures>
         {{
           "Free for data": <span title="After replication and the reserve">{bytes(forecast?.allocatable_bytes)}</span>,
-          "Raw free": bytes(cluster.free),
+          "Raw free": bytes(cluster.free ?? Math.max(0, capacity - used)),
           Provisioned: (
             <span title="The sum of the sizes in the list of volumes">
               {bytes(cluster.provisioned_listed ?? cluster.provisioned)}

@@ -19,7 +19,7 @@ interface Batch {
 }
 
 const titleOf = ({ kind, subject }: Job) => `${capitalize(kind.replace("-files", ""))} of ${subject}`;
-const isFailure = ({ state }: Job) => state === "failed";
+const isFailure = ({ state }: Job) => state !== "done";
 
 export function StartedJobs({ onDone }: { onDone: (text: string) => void }) {
   const [batches, setBatches] = useState<Batch[]>([]);
@@ -33,13 +33,13 @@ export function StartedJobs({ onDone }: { onDone: (text: string) => void }) {
       let batch: Batch = { id: first.id, total: jobs.length, ended: [] };
       for (const job of jobs) {
         const ended = await waitForJob(job, (current) => show({ ...batch, current }));
-        if (ended) batch = { ...batch, ended: [...batch.ended, ended] };
+        const lost: Job = { ...job, state: "failed", error: "its result can no longer be read" };
+        batch = { ...batch, ended: [...batch.ended, ended ?? lost] };
       }
       refresh();
       if (batch.ended.some(isFailure)) return show(batch);
       remove(batch.id);
-      const done = batch.ended.filter(({ state }) => state === "done").length;
-      if (done === jobs.length) onDone(done === 1 ? `${titleOf(first)} is done.` : `All ${count(done)} jobs are done.`);
+      onDone(jobs.length === 1 ? `${titleOf(first)} is done.` : `All ${count(jobs.length)} jobs are done.`);
     };
     return queuedJobs.subscribe(() => void follow(queuedJobs.get()));
   }, [onDone]);
@@ -55,10 +55,11 @@ function Report({ batch: { total, ended, current }, onDismiss }: { batch: Batch;
       {current && <Running job={current} place={total > 1 ? ` (${ended.length + 1} of ${total})` : ""} />}
       {failures.slice(0, FAILURES_SHOWN_MAX).map((job) => (
         <p key={job.id} role="alert" className="notice bad">
-          <strong>{`${titleOf(job)} failed.`}</strong> {job.error && errorText(job.error)}
+          <strong>{`${titleOf(job)} ${job.state === "cancelled" ? "was cancelled" : "failed"}.`}</strong>{" "}
+          {job.error && errorText(job.error)}
         </p>
       ))}
-      {failures.length > FAILURES_SHOWN_MAX && <p>{`${plural(failures.length, "job")} have failed.`}</p>}
+      {failures.length > FAILURES_SHOWN_MAX && <p>{`${plural(failures.length, "job")} have not succeeded.`}</p>}
       <div className="row">
         <Link href="/jobs">All jobs</Link>
         <span className="push">

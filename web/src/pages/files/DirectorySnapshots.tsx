@@ -1,7 +1,7 @@
 // The snapshots of directories, and the names in one of them.
 
 import { Link } from "wouter";
-import { type Schemas, api, everything, largePage, useLive } from "../../api/client";
+import { PAGE_MAX, type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { useMay } from "../../api/session";
 import { useParameter } from "../../lib/browser";
@@ -123,14 +123,9 @@ function Browser({ path, name }: { path: string; name: string }) {
 function Entries({ snapshot, file }: { snapshot: Snapshot; file: string }) {
   const { id, path, name } = snapshot;
   const [cursor, search] = [useParameter("cursor"), useParameter("search")];
-  const read = () =>
-    largePage(
-      (page) =>
-        api.GET("/directory-snapshots/{name}/files", {
-          params: { path: { name }, query: { path, file_hex: file, search: search || undefined, ...page } },
-        }),
-      cursor,
-    );
+  // For each page the server reads the whole directory.
+  const query = { path, file_hex: file, search: search || undefined, cursor, limit: PAGE_MAX };
+  const read = () => call(api.GET("/directory-snapshots/{name}/files", { params: { path: { name }, query } }));
   const actions = (entry: Entry) => (
     <Action
       needs="operator"
@@ -142,7 +137,7 @@ function Entries({ snapshot, file }: { snapshot: Snapshot; file: string }) {
   );
   const entries = useLive(["snapshot-files", id, file, cursor, search], [], read, {
     // The search field must stay while its answer is on the way.
-    placeholderData: (last, query) => (query?.queryKey[1] === id && query.queryKey[2] === file ? last : undefined),
+    placeholderData: (last, old) => (old?.queryKey[1] === id && old.queryKey[2] === file ? last : undefined),
   });
   return (
     <Loaded query={entries}>

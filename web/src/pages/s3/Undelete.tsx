@@ -1,7 +1,7 @@
 // Bringing back an old version, or a deleted object or folder, of a bucket that keeps versions.
 
 import { type Schemas, api, call, largePage, messageOf } from "../../api/client";
-import { inTurn, useOnce } from "../../api/seen";
+import { inTurn, reread, route, seenAt, useOnce } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { plural } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
@@ -33,9 +33,14 @@ export function Undelete({ bucket, entry: { key: prefix, kind } }: Subject) {
   const commands = markers.map(({ key, version }) =>
     cairn("s3 object delete", [bucket, key], { "version-id": version }),
   );
-  const remove = ({ key, version }: Version) => {
+  const remove = async (marker: Version) => {
+    const { key, version } = marker;
     if (!version) throw new Error(`The delete marker of ${key} has no version.`);
-    return call(api.DELETE("/s3/buckets/{name}/object", { params: { path, query: { key, version, etag: "*" } } }));
+    // While versioning is suspended, an upload takes the place and the id of such a marker.
+    const versions = route`/s3/buckets/${bucket}/objects?versions=true&prefix=${key}`;
+    const headers = version === "null" ? await reread(seenAt(versions, marker, "key", "version", "kind")) : {};
+    const params = { path, query: { key, version, etag: "*" } };
+    return call(api.DELETE("/s3/buckets/{name}/object", { params, headers }));
   };
   return (
     <ActionDialog
