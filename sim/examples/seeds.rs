@@ -19,6 +19,7 @@ fn main() {
     if plain.first().is_some_and(|word| *word == "planted") {
         let name = plain.get(1).map_or("all", |name| name.as_str());
         let number = plain.get(2).and_then(|word| word.parse().ok());
+        assert!(!flag("--keep") || ["all", "again"].contains(&name), "--keep would forget the seeds of the other bugs");
         let proven = match name {
             "again" => prove_all_again(),
             _ => cairn_sim::planted::prove(name, number),
