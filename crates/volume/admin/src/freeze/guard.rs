@@ -79,6 +79,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_proxmox_guest_that_forbids_freezing_is_not_frozen() {
+        for (agent, code) in [("1", 0), ("1,freeze-fs=1", 0), ("1,freeze-fs=0", 3), ("1,freeze-fs-on-backup=no", 3)] {
+            let qm = format!(r#"qm() {{ if [ "$1" = config ]; then echo "agent: {agent}"; else echo 1; fi; }}"#);
+            let script = format!("{qm}\n{}", include_str!("hook.sh"));
+            let mut command = Command::new("/bin/sh");
+            let output = command.args(["-c", &script, "hook", "freeze", "pve-100"]).output().await.unwrap();
+            assert_eq!(output.status.code(), Some(code), "{agent}: {output:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_guest_that_answers_only_after_the_failure_was_reported_is_still_thawed() {
         // A thaw fails for as long as the guard's first process runs.
         let hook = r#"echo "$1"; [ "$1" = freeze ] || [ ! -e "/proc/$GUARD/fd/0" ]"#;

@@ -7,6 +7,12 @@ if [ -e "$CAIRN_FREEZE_HOOK" ]; then
 elif [ -z "$2" ]; then
     echo "the volume has no tag vm that names its guest"
 elif command -v qm >/dev/null; then
+    # Only Proxmox VE's own tasks heed this option. It is set for guests that a freeze would hang.
+    forbidden='^agent:.*freeze-fs(-on-backup)?=(0|no|off|false)'
+    if [ "$1" = freeze ] && qm config "${2##*-}" --current | grep -qiE "$forbidden"; then
+        echo "the guest's option freeze-fs is off"
+        exit 3
+    fi
     # qm also exits with 0 when it prints an error of the guest's agent in place of the number of file systems.
     answer=$(qm guest cmd "${2##*-}" "fsfreeze-$1")
     case $answer in
