@@ -94,6 +94,12 @@ fn check_volumes(cluster: &Cluster, handle: &Handle, api: &Api) {
     let csv = cluster.cairn(&["usage", "--month", "2020-02", "--tag", "customer", "--csv"]);
     assert!(csv.stdout.contains("\n2020-02,\"red\",0,false,10485760,0,0,2.7500,693.2500\r\n"), "{}", csv.text());
     assert!(csv.stderr.contains("693.25 hours of 2020-02 have no samples"), "{}", csv.stderr);
+    assert!(csv.stdout.starts_with("month,"), "{}", csv.text());
+    done(cluster, "volume create accents 1M --tag customer=Müller");
+    sample_at(21);
+    sample_at(22);
+    let csv = cluster.cairn(&["usage", "--month", "2020-02", "--tag", "customer", "--csv"]);
+    assert!(csv.stdout.starts_with("\u{feff}month,") && csv.stdout.contains("\"Müller\""), "{}", csv.text());
     assert!(red.get("/usage/monthly/csv?month=2020-02").text.contains("\n2020-02,\"'=1+1\","));
 
     for months in 1..=36 {

@@ -111,7 +111,8 @@ impl<'a> Sheet<'a> {
             }
             csv += &format!(",{sampled_hours:.4},{unsampled_hours:.4}\r\n");
         }
-        csv
+        // Without a byte order mark, Excel reads the file in the local code page.
+        if csv.is_ascii() { csv } else { format!("\u{feff}{csv}") }
     }
 }
 
