@@ -7,7 +7,8 @@ spec:
   attachRequired: true
   # The pod's name becomes the tag `vm`.
   podInfoOnMount: true
-  fsGroupPolicy: File
+  # With `File`, the kubelet would change the group and the mode of every file of a shared directory.
+  fsGroupPolicy: ReadWriteOnceWithFSType
   volumeLifecycleModes: [Persistent]
   {{- if .Values.capacity }}
   storageCapacity: true
