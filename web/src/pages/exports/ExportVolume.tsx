@@ -1,15 +1,15 @@
 // The dialog that gives a volume an iSCSI target or an NVMe subsystem of its own, and starts that.
 
-import { ApiError, type Schemas, api, call, messageOf } from "../../api/client";
+import { ApiError, api, call, messageOf, useLive } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { parseList } from "../../lib/format";
 import { Segments } from "../../ui/Button";
 import { ActionDialog, openDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
-import type { Volume } from "../volumes/dialogs";
+import { type Volume, at } from "../volumes/dialogs";
 import { ConnectIscsi, ConnectNvme } from "./Connect";
-import { Unserved } from "./shared";
+import { POLLED, Unserved } from "./shared";
 import { type Step, runSteps } from "./steps";
 
 interface Request {
@@ -20,7 +20,16 @@ interface Request {
   hasSecret: boolean;
 }
 
-export function ExportVolume({ volume, exports }: { volume: Volume; exports?: Schemas["VolumeExports"] }) {
+export function useVolumeExports(volume: Volume) {
+  const read = () => call(api.GET("/volumes/{volume}/exports", at(volume)));
+  return useLive(["exports", volume.id, volume.holder?.client], ["exports", "clients"], read, {
+    ...POLLED,
+    placeholderData: (last, query) => (query?.queryKey[1] === volume.id ? last : undefined),
+  });
+}
+
+export function ExportVolume({ volume }: { volume: Volume }) {
+  const exports = useVolumeExports(volume).data;
   const protocol = useField<"iscsi" | "nvme">("iscsi");
   const isIscsi = protocol.value === "iscsi";
   const [name, secret, readOnly] = [useField(nameFor(volume)), useField(true), useField(false)];

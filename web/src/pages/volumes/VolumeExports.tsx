@@ -2,7 +2,7 @@
 
 import type { ReactNode } from "react";
 import { Link } from "wouter";
-import { type Schemas, api, call, useLive } from "../../api/client";
+import type { Schemas } from "../../api/client";
 import { clientUrl } from "../../api/queries";
 import { errorText, sentence } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
@@ -10,14 +10,13 @@ import { None, Status } from "../../ui/display";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { ConnectIscsi, ConnectNvme } from "../exports/Connect";
-import { ExportVolume } from "../exports/ExportVolume";
+import { ExportVolume, useVolumeExports } from "../exports/ExportVolume";
 import { STATES } from "../exports/Iscsi";
 import { targetUrl } from "../exports/iscsiDialogs";
 import { Running } from "../exports/Nvme";
 import { subsystemUrl } from "../exports/nvmeDialogs";
 import { RemoveFromSubsystem, RemoveFromTarget } from "../exports/RemoveExport";
-import { POLLED } from "../exports/shared";
-import { type Volume, at } from "./dialogs";
+import type { Volume } from "./dialogs";
 
 interface Row {
   key: string;
@@ -124,13 +123,9 @@ function consumerRow({ kind, name, description }: Schemas["VolumeConsumer"]): Ro
 }
 
 export function VolumeExports({ volume }: { volume: Volume }) {
-  const read = () => call(api.GET("/volumes/{volume}/exports", at(volume)));
-  const query = useLive(["exports", volume.id, volume.holder?.client], ["exports", "clients"], read, {
-    ...POLLED,
-    placeholderData: (last, query) => (query?.queryKey[1] === volume.id ? last : undefined),
-  });
+  const query = useVolumeExports(volume);
   const action = (
-    <Action needs="operator" dialog={<ExportVolume volume={volume} exports={query.data} />}>
+    <Action needs="operator" dialog={<ExportVolume volume={volume} />}>
       Export to a host
     </Action>
   );
