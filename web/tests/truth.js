@@ -10,7 +10,11 @@ const json = async (command) => JSON.parse(await shell(`cairn -o json ${command}
 /** They need an administrator's page, and a cluster in which one chunk server is down. */
 export function truthSteps(page, incidents) {
   const entries = page.getByRole("table", { name: "Entries" });
-  const texts = async (search) => (await json(`event list ${search}`)).map(({ text }) => text.replace(/^.*?: /, ""));
+
+  async function texts(search) {
+    const lines = (await shell(`cairn -o json event list ${search}`)).split("\n").filter(Boolean);
+    return lines.map((line) => JSON.parse(line).text.replace(/^.*?: /, ""));
+  }
 
   async function go(path) {
     await page.goto(API + path);
@@ -21,8 +25,12 @@ export function truthSteps(page, incidents) {
     async "the overview has the server's health, its volumes at risk and its next step"() {
       const { health, health_details: details } = await json("stat");
       assert.deepEqual([health, details.state], ["degraded", "degraded"]);
-      const metrics = await (await page.request.get(`${API}/metrics`)).text();
-      assert.match(metrics, /^cairn_cluster_health\{state="degraded"\} 1(\.0)?$/m);
+      // The metrics are those of the last sample.
+      const isDegraded = async () =>
+        /^cairn_cluster_health\{state="degraded"\} 1(\.0)?$/m.test(
+          await (await page.request.get(`${API}/metrics`)).text(),
+        );
+      while (!(await isDegraded())) await page.waitForTimeout(100);
       await go("/");
       const region = page.getByRole("region", { name: "Health" });
       await region.getByText(`${details.reason}.`, { exact: true }).waitFor();
