@@ -1,5 +1,6 @@
 import js from "@eslint/js";
 import hooks from "eslint-plugin-react-hooks";
+import { defineConfig } from "eslint/config";
 import globals from "globals";
 import typescript from "typescript-eslint";
 
@@ -14,13 +15,13 @@ const UNSEEN = {
   message: "A destructive dialog says with `seen` what it applies to.",
 };
 
-export default typescript.config(
+export default defineConfig(
   { ignores: ["dist", "generated"] },
   js.configs.recommended,
   {
     files: ["src/**/*.{ts,tsx}"],
     // The rules that need types would check the whole program a second time, after tsc.
-    extends: [typescript.configs.strict, hooks.configs["recommended-latest"]],
+    extends: [typescript.configs.strict, hooks.configs.flat.recommended],
     rules: { "no-restricted-syntax": ["error", MARKUP, UNSEEN] },
   },
   // The tests pass functions to the browser, so they see both sets of globals.

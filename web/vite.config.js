@@ -40,10 +40,10 @@ export default defineConfig({
     target: "es2022",
     // The content security policy allows no data: URLs.
     assetsInlineLimit: 0,
-    chunkSizeWarningLimit: 700,
+    chunkSizeWarningLimit: 800,
     modulePreload: false,
     reportCompressedSize: false,
-    rollupOptions: {
+    rolldownOptions: {
       onwarn(warning, warn) {
         // "use client" in libraries concerns only server-side rendering.
         if (warning.code !== "MODULE_LEVEL_DIRECTIVE") warn(warning);

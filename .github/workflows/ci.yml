@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests mount file systems, and create loop devices and network namespaces.
       options: --privileged --init --volume /dev:/dev --volume /mnt:/scratch
     env:
@@ -24,6 +24,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$PWD"
       # A test needs a user who cannot open it.
       - run: chmod 600 /dev/fuse
@@ -35,11 +38,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The files need the C library of this image, or a later one.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run dist --tag "$GITHUB_REF_NAME"
       - run: .ci/run docs
       - uses: actions/upload-artifact@v4

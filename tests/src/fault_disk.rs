@@ -6,10 +6,10 @@
 
 use crate::process;
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, SessionACL,
-    TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite,
+    Request, SecurityContext, Session, SessionACL, SetAttr, WriteFlags,
 };
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -290,25 +290,15 @@ impl Filesystem for Passing {
         &self,
         _request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<std::time::SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _handle: Option<FileHandle>,
-        _crtime: Option<std::time::SystemTime>,
-        _chgtime: Option<std::time::SystemTime>,
-        _bkuptime: Option<std::time::SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let change = || -> Result<FileAttr, Errno> {
             let path = self.path(inode)?;
             if let Some(mode) = mode {
-                fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7777))?;
+                fs::set_permissions(&path, fs::Permissions::from_mode(mode.bits().into()))?;
             }
             if let Some(size) = size {
                 let file = self.open_below(&path, libc::O_RDWR)?;
@@ -330,15 +320,16 @@ impl Filesystem for Passing {
         _request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        mode: Mode,
+        _umask: Mode,
         _owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let make = || -> Result<FileAttr, Errno> {
             let path = self.child(parent, name)?;
             fs::create_dir(&path)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7777))?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode.bits().into()))?;
             self.entry(parent, name)
         };
         entry(reply, make());
@@ -392,11 +383,12 @@ impl Filesystem for Passing {
         _request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let make = || -> Result<(File, FileAttr), Errno> {
@@ -404,7 +396,7 @@ impl Filesystem for Passing {
                 return Err(self.refuse(Errno::ENOSPC));
             }
             let mut options = File::options();
-            options.read(true).write(true).create(true).truncate(flags & libc::O_TRUNC != 0).mode(mode & 0o7777);
+            options.read(true).write(true).create(true).truncate(flags & libc::O_TRUNC != 0).mode(mode.bits().into());
             let file = options.create_new(flags & libc::O_EXCL != 0).open(self.child(parent, name)?)?;
             Ok((file, self.entry(parent, name)?))
         };
@@ -517,7 +509,7 @@ impl Filesystem for Passing {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let allocate = || -> Result<(), Errno> {
@@ -525,13 +517,13 @@ impl Filesystem for Passing {
             let file = self.file(handle)?;
             match self.fault() {
                 DiskFault::Writes => return Err(self.refuse(Errno::EIO)),
-                DiskFault::Full if mode == 0 && self.grows(&file, offset + length)? => {
+                DiskFault::Full if mode.is_empty() && self.grows(&file, offset + length)? => {
                     return Err(self.refuse(Errno::ENOSPC));
                 }
                 _ => {}
             }
             // SAFETY: plain system call on a descriptor that `file` keeps open.
-            match unsafe { libc::fallocate(file.as_raw_fd(), mode, offset as i64, length as i64) } {
+            match unsafe { libc::fallocate(file.as_raw_fd(), mode.bits(), offset as i64, length as i64) } {
                 0 => Ok(()),
                 _ => Err(io::Error::last_os_error().into()),
             }

@@ -422,7 +422,9 @@ const steps = {
         assert.deepEqual(
           names.filter(
             (name) =>
-              !/^(Copy|Try again|Refresh|Mount|CA file|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(name),
+              !/^(Copy|Try again|Refresh|Mount|Connect|CA file|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(
+                name,
+              ),
           ),
           [],
           viewer.url(),

@@ -3,14 +3,12 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import test from "node:test";
-import { load } from "./load.js";
-
-const { cairn, quote } = await load("lib/command.ts");
-const { bytes, errorText, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
-const { reportedHealth } = await load("lib/health.ts");
-const { isSame } = await load("lib/same.ts");
-const { lineage } = await load("pages/volumes/lineage.ts");
-const { treeOf } = await load("pages/hosts/tree.ts");
+import { cairn, quote } from "../src/lib/command.ts";
+import { bytes, errorText, exactSize, listText, parseList, parseSize } from "../src/lib/format.ts";
+import { reportedHealth } from "../src/lib/health.ts";
+import { isSame } from "../src/lib/same.ts";
+import { lineage } from "../src/pages/volumes/lineage.ts";
+import { treeOf } from "../src/pages/hosts/tree.ts";
 
 test("a shell reads each quoted word as it was", () => {
   const words = ["", "a b", "it's", '"$HOME"', "`id`", "$(id)", "a\\b", "*", "~", "#x", "{a,b}", "!!", "é\n;", "k=v"];

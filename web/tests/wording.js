@@ -3,12 +3,10 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import test from "node:test";
-import { load } from "./load.js";
-
-const { auditSentence, deedsOf } = await load("lib/audit.ts");
-const { parseQuantity, quantity } = await load("lib/quantity.ts");
-const { timeZone, withLocalTimes } = await load("lib/format.ts");
-const { runSteps } = await load("pages/exports/steps.ts");
+import { auditSentence, deedsOf } from "../src/lib/audit.ts";
+import { parseQuantity, quantity } from "../src/lib/quantity.ts";
+import { timeZone, withLocalTimes } from "../src/lib/format.ts";
+import { runSteps } from "../src/pages/exports/steps.ts";
 
 const openapi = execFileSync(process.env.CAIRN ?? "cairn", ["mgmt", "--print-openapi"], { maxBuffer: 2 ** 26 });
 const deeds = deedsOf(JSON.parse(openapi));

@@ -14,8 +14,8 @@ use std::{env, fs, io};
 const MANIFESTS: [&str; 3] = ["package.json", "package-lock.json", ".npmrc"];
 /// What `vite build` reads.
 const SOURCES: [&str; 5] = ["index.html", "vite.config.js", "tsconfig.json", "public", "src"];
-/// The oldest major version of Node.js that Vite runs on.
-const NODE_MIN: u32 = 18;
+/// The oldest major version of Node.js that the build is tested with.
+const NODE_MIN: u32 = 26;
 
 fn main() {
     if let Err(error) = embed() {

@@ -348,8 +348,8 @@ fn seeds() -> Seeds {
     let root = page(disk, base.newest);
     let mut seeds = vec![seed("good", Vec::new())];
     seeds.push(seed("superblock", script::script([(0, &copy(base.newest, 16, 240)[..])])));
-    for which in 0..base.headers.len().min(16) {
-        let piece = copy(base.headers[which], 16, 384);
+    for (which, &header) in base.headers.iter().enumerate().take(16) {
+        let piece = copy(header, 16, 384);
         seeds.push(seed(&format!("group_{which}"), script::script([(1 | (which as u8) << 2, &piece[..])])));
     }
     for tree in 0..TREES {
@@ -359,8 +359,8 @@ fn seeds() -> Seeds {
             seeds.push(seed(&format!("tree_{tree}"), script::script([(2 | (tree as u8) << 2, &piece[..])])));
         }
     }
-    for which in 0..base.leaves.len().min(3) {
-        let piece = copy(base.leaves[which], 0, 200);
+    for (which, &leaf) in base.leaves.iter().enumerate().take(3) {
+        let piece = copy(leaf, 0, 200);
         seeds.push(seed(&format!("leaf_{which}"), script::script([(3 | (which as u8) << 2, &piece[..])])));
     }
     let upgraded = good(true);

@@ -168,8 +168,7 @@ impl Run<'_> {
         let mut going: Vec<(u64, Fault)> = Vec::new();
         while !coming.is_empty() || !going.is_empty() {
             let now_ms = begun.elapsed().as_millis() as u64;
-            if coming.last().is_some_and(|step| step.at_ms <= now_ms) {
-                let step = coming.pop().expect("looked at just now");
+            if let Some(step) = coming.pop_if(|step| step.at_ms <= now_ms) {
                 self.lab.note(&format!("begins, for {} ms: {:?}", step.lasts_ms, step.fault));
                 plan::begin(self.lab, &step.fault, &mut self.export, self.nbd, &mut self.rng);
                 going.push((now_ms + step.lasts_ms, step.fault));

@@ -61,13 +61,14 @@ export function useSamples(scope: Scope, id: string | undefined, range: Range) {
     return follow(path, (source) => source.addEventListener("message", append));
   }, [isStreamed, scope, id]);
 
+  const [openedAt] = useState(() => Date.now() / 1000);
   const stored = query.data;
   const samples = useMemo((): Samples => {
     const byTime = new Map<number, Sample>();
     stored?.times.forEach((time, index) => {
       byTime.set(time, { time, ...Object.fromEntries(NAMES.map((name) => [name, stored.series[name][index]])) });
     });
-    let { from, to } = stored ?? { from: Date.now() / 1000 - 300, to: Date.now() / 1000 };
+    let { from, to } = stored ?? { from: openedAt - 300, to: openedAt };
     if (isStreamed && to - from <= POINTS) {
       recent.forEach((sample) => byTime.set(sample.time, sample));
       const advance = Math.max(0, (recent.at(-1)?.time ?? 0) - to);
@@ -76,6 +77,6 @@ export function useSamples(scope: Scope, id: string | undefined, range: Range) {
     const rows = [...byTime.values()].sort((a, b) => a.time - b.time);
     const series = Object.fromEntries(NAMES.map((name) => [name, rows.map((row) => row[name] ?? null)]));
     return { from, to, times: rows.map(({ time }) => time), series: series as Samples["series"] };
-  }, [stored, recent, isStreamed]);
+  }, [stored, recent, isStreamed, openedAt]);
   return { query, samples };
 }

@@ -30,8 +30,12 @@ export function Shell({ session }: { session: Session }) {
   const main = useRef<HTMLElement>(null);
   // Only a narrow window folds the menu.
   const [isUnfolded, setUnfolded] = useState(false);
-  useEffect(() => {
+  const [shownPath, setShownPath] = useState(path);
+  if (path !== shownPath) {
+    setShownPath(path);
     setUnfolded(false);
+  }
+  useEffect(() => {
     closeDialog();
     scrollTo(0, 0);
     // The link that was followed may be gone, and the focus with it.

@@ -1,6 +1,6 @@
 // Tables. `VirtualTable` draws only the rows in view.
 
-import { type CSSProperties, type Key, type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from "react";
+import { type CSSProperties, type Key, type KeyboardEvent, type ReactNode, useEffect, useState } from "react";
 import { Button, classes } from "./Button";
 
 export interface Column<T> {
@@ -80,7 +80,7 @@ interface VirtualProps<T> {
 export function VirtualTable<T>({ label, columns: all, total, rowAt, rowKey, onRange }: VirtualProps<T>) {
   const [topRow, setTopRow] = useState(0);
   const columns = all.filter((column) => column !== false);
-  const fitting = useRef(Math.ceil(Math.max(screen.height, innerHeight) / ROW_HEIGHT)).current;
+  const [fitting] = useState(() => Math.ceil(Math.max(screen.height, innerHeight) / ROW_HEIGHT));
   const end = Math.min(total, topRow + fitting + OVERSCAN);
   const start = Math.max(0, Math.min(topRow, total - fitting) - OVERSCAN);
   useEffect(() => onRange(start, end), [onRange, start, end]);

@@ -25,7 +25,7 @@ impl Api {
         } else {
             tell!("The web console is missing from this build. The REST API works, at {}/api/v1.", self.url);
             tell!(
-                "For the console, install Node.js 18 or later and npm, run `touch web/package.json` and build again."
+                "For the console, install Node.js 26 or later and npm, run `touch web/package.json` and build again."
             );
         }
     }

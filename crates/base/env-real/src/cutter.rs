@@ -115,7 +115,7 @@ impl Cutter {
         let (prefix, payload) = frame[FRAME_HEADER_SIZE..].split_at(prefix_len);
         check_prefix(&header, prefix)?;
         let payload = if payload.is_empty() { Buf::default() } else { Buf::copy_from(payload) };
-        Ok(Some(Frame { kind, id: header.id.get(), prefix: Prefix::from_slice(prefix), payload }))
+        Ok(Some(Frame { kind, id: header.id.get(), prefix: Prefix::from(prefix), payload }))
     }
 
     fn continue_large(&mut self, bytes: &mut &[u8]) -> Result<Option<Frame>, FrameError> {

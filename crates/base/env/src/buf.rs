@@ -7,9 +7,9 @@ use std::sync::Arc;
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 /// Data in pieces. A single one, which is usual, takes no allocation.
-pub type Bufs = SmallVec<[Buf; 1]>;
+pub type Bufs = SmallVec<Buf, 1>;
 /// A checksum for each block. Those of up to 16 KiB take no allocation.
-pub type Checksums = SmallVec<[u64; 4]>;
+pub type Checksums = SmallVec<u64, 4>;
 
 /// One aligned page. The only reason for this type is its alignment: `O_DIRECT` wants it.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -36,6 +36,7 @@ fn box_body(mut function: ItemFn) -> syn::Result<ItemFn> {
         ::cairn_stdx::BoxedFuture::new(async move {
             #(let _ = &#parameters;)*
             // An async block has no syntax for its result type, which `?` and coercions need.
+            #[allow(unreachable_code, reason = "the type may have no values")]
             if let Some(never) = None::<#output> {
                 return never;
             }

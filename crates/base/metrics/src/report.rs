@@ -230,7 +230,7 @@ impl Report {
             process: Row::of(&self.figures),
             volumes: self.volumes.iter().map(|(id, figures)| (id.0, Row::of(figures))).collect(),
         };
-        postcard::to_extend(&body, vec![VERSION]).expect("a report is serializable")
+        postcard::to_vec(&(VERSION, body)).expect("a report is serializable")
     }
 
     /// Reads a body. Volumes beyond [`VOLUMES_MAX`] are left out.

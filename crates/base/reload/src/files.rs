@@ -131,7 +131,7 @@ impl Files {
         let periods = || chain.iter().filter_map(|certificate| validity(certificate));
         let begins = periods().map(|[start, _]| start).max();
         let expires = periods().map(|[_, end]| end).min();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         let key = Arc::new(self.certified_key(chain, &provider)?);
         let builder =
             ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;

@@ -15,12 +15,21 @@ pub use pem::Unusable;
 pub use tls::{Certificate, ServerTls};
 pub use watcher::certificates_in_use;
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
 /// A certificate is reported when it expires within this time. ACME clients renew 30 days before the end.
 pub const EXPIRY_WARNING_SECONDS: u64 = 28 * 86_400;
 
+/// The cryptography of every TLS connection.
+#[expect(deprecated, reason = "it lacks post-quantum key exchange, but aws-lc would not fit the limit on weight")]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Keeps SIGHUP from ending this process. The signal is caught, because a child would inherit one that is ignored.
 pub fn survive_hangup() {
-    if let Err(error) = signal_hook::flag::register(signal_hook::consts::SIGHUP, Default::default()) {
+    if let Err(error) = signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::new(AtomicBool::new(false))) {
         tracing::warn!("SIGHUP will end this process: {error}");
     }
 }

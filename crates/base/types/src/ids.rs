@@ -25,43 +25,63 @@ macro_rules! id {
 
 id!(
     /// A metadata server. Ids start at 1 and are never reused in a cluster; this is also its Raft node id.
-    MdsId, u64, "MDS#"
+    MdsId,
+    u64,
+    "MDS#"
 );
 id!(
     /// A chunk server. Ids start at 1025 and are never reused; a wiped disk joins as a new server.
-    CsId, u32, "CS#"
+    CsId,
+    u32,
+    "CS#"
 );
 id!(
     /// A client session. Ids start at 2049; a client that reconnects after its session ended gets a new one.
-    ClientId, u64, "CL#"
+    ClientId,
+    u64,
+    "CL#"
 );
 id!(
     /// A volume: a sparse address space of bytes. A file's content is a volume whose id equals its [`InodeId`].
-    VolumeId, u64, "vol#"
+    VolumeId,
+    u64,
+    "vol#"
 );
 id!(
     /// A layer of a volume; a volume without snapshots has one.
-    LayerId, u64, "layer#"
+    LayerId,
+    u64,
+    "layer#"
 );
 id!(
     /// A chunk of one layer of one volume at one index. Never reused.
-    ChunkId, u64, "chunk#"
+    ChunkId,
+    u64,
+    "chunk#"
 );
 id!(
     /// A node of the namespace tree. The root directory is 1.
-    InodeId, u64, "ino#"
+    InodeId,
+    u64,
+    "ino#"
 );
 id!(
     /// The epoch of a lease: monotonic per volume. Rule 1 of the design: fencing is by epoch, not by clock.
-    Epoch, u64, "epoch "
+    Epoch,
+    u64,
+    "epoch "
 );
 id!(
     /// The version of a chunk, decided only by the MDS. Rule 2: only the current version counts.
-    ChunkVersion, u64, "v"
+    ChunkVersion,
+    u64,
+    "v"
 );
 id!(
     /// The number of a write within one epoch of one volume, given by the lease holder, monotonic, starting at 1.
-    Sequence, u64, "seq "
+    Sequence,
+    u64,
+    "seq "
 );
 
 impl InodeId {

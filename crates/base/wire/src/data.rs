@@ -215,7 +215,7 @@ fn checksums_of(bytes: &[u8], count: usize) -> Result<Checksums, DataError> {
 
 fn append_checksums(out: &mut Prefix, checksums: &[u64]) {
     out.reserve(size_of_val(checksums));
-    checksums.iter().for_each(|checksum| out.extend_from_slice(&checksum.to_le_bytes()));
+    checksums.iter().for_each(|checksum| out.extend(checksum.to_le_bytes()));
 }
 
 impl DataRequest {
@@ -240,7 +240,7 @@ impl DataRequest {
             first_block: U32::new(self.first_block),
             reserved_2: U32::ZERO,
         };
-        let mut prefix = Prefix::from_slice(header.as_bytes());
+        let mut prefix = Prefix::from(header.as_bytes());
         append_checksums(&mut prefix, &self.checksums);
         prefix
     }
@@ -314,7 +314,7 @@ impl DataReply {
             detail: U64::new(self.detail),
             epoch: U64::new(self.epoch.0),
         };
-        let mut prefix = Prefix::from_slice(header.as_bytes());
+        let mut prefix = Prefix::from(header.as_bytes());
         append_checksums(&mut prefix, &self.checksums);
         for (epoch, sequence) in &self.labels {
             append_checksums(&mut prefix, &[epoch.0, sequence.0]);

@@ -25,7 +25,7 @@ pub const FRAME_PAYLOAD_MAX: usize = 4 << 20;
 pub const FRAME_UNAUTHENTICATED_MAX: usize = 1024;
 
 /// The prefix of a frame. That of a read or write of up to 16 KiB takes no allocation.
-pub type Prefix = smallvec::SmallVec<[u8; 96]>;
+pub type Prefix = smallvec::SmallVec<u8, 96>;
 
 /// Header of a frame: 32 bytes, little-endian, no padding.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]

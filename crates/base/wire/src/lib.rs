@@ -29,7 +29,9 @@ pub use describe::describe;
 pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader, Prefix};
 pub use process::{DiskIndex, Effects, Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 
+use postcard::UnexpectedEnd;
 use serde::{Serialize, de::DeserializeOwned};
+use std::convert::Infallible;
 
 /// A control message that is not what its frame kind promises.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +44,7 @@ pub struct MessageError {
 /// Encodes a control message.
 #[inline(never)] // As for `decode`.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("every control message can be encoded")
+    postcard::to_vec(message).expect("every control message can be encoded")
 }
 
 /// Decodes a control message; trailing bytes are refused.
@@ -66,9 +68,10 @@ struct Unpromised<'a>(postcard::de_flavors::Slice<'a>);
 
 impl<'a> postcard::de_flavors::Flavor<'a> for Unpromised<'a> {
     type Remainder = &'a [u8];
-    type Source = &'a [u8];
+    type PopError = UnexpectedEnd;
+    type FinalizeError = Infallible;
 
-    fn pop(&mut self) -> postcard::Result<u8> {
+    fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
         self.0.pop()
     }
 
@@ -77,11 +80,11 @@ impl<'a> postcard::de_flavors::Flavor<'a> for Unpromised<'a> {
         Some(0)
     }
 
-    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'a [u8]> {
+    fn try_take_n(&mut self, count: usize) -> Result<&'a [u8], UnexpectedEnd> {
         self.0.try_take_n(count)
     }
 
-    fn finalize(self) -> postcard::Result<&'a [u8]> {
+    fn finalize(self) -> Result<&'a [u8], Infallible> {
         self.0.finalize()
     }
 }

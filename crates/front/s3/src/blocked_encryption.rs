@@ -1,12 +1,9 @@
 //! `BlockedEncryptionTypes`: whether a bucket refuses new objects with customer keys.
 
-use crate::call::Call;
 use crate::documents::BLOCKED_ENCRYPTION;
 use crate::error::Result;
-use crate::service::text_of;
 use cairn_objects::catalog::Bucket;
-use hyper::Response;
-use s3s::Body;
+use s3s::dto::{BlockedEncryptionTypes, EncryptionType, ServerSideEncryptionConfiguration};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BlockedEncryption {
@@ -34,10 +31,12 @@ impl BlockedEncryption {
         bucket.documents.insert(BLOCKED_ENCRYPTION.to_owned(), self.name().to_owned());
     }
 
-    pub fn requested(call: &Call) -> Result<Option<Self>> {
-        let blocked = match call.elements.blocked_encryption.as_deref() {
+    /// Takes the setting out of a request's document, because it is stored apart.
+    pub fn take(configuration: &mut ServerSideEncryptionConfiguration) -> Result<Option<Self>> {
+        let types = configuration.rules.first_mut().and_then(|rule| rule.blocked_encryption_types.take());
+        let blocked = match types.and_then(|types| types.encryption_type).as_deref() {
             None | Some([]) => return Ok(None),
-            Some([name]) => Self::parse(name),
+            Some([name]) => Self::parse(name.as_str()),
             Some(_) => None,
         };
         let blocked =
@@ -45,11 +44,10 @@ impl BlockedEncryption {
         Ok(Some(blocked))
     }
 
-    /// Writes the setting that GetBucketEncryption has left in its response, because `s3s` lacks the element.
-    pub fn add_to(response: &mut Response<Body>) {
-        let Some(name) = response.extensions_mut().remove::<Self>().map(Self::name) else { return };
-        let end =
-            format!("<BlockedEncryptionTypes><EncryptionType>{name}</EncryptionType></BlockedEncryptionTypes></Rule>");
-        *response.body_mut() = text_of(response).replacen("</Rule>", &end, 1).into();
+    pub fn add_to(self, configuration: &mut ServerSideEncryptionConfiguration) {
+        let encryption_type = Some(vec![EncryptionType::from_static(self.name())]);
+        if let Some(rule) = configuration.rules.first_mut() {
+            rule.blocked_encryption_types = Some(BlockedEncryptionTypes { encryption_type });
+        }
     }
 }

@@ -4,7 +4,6 @@ use crate::error::Result;
 use crate::keepalive::EarlyHeaders;
 use crate::metering::Exchange;
 use crate::request::body::Payload;
-use crate::request::elements::NewElements;
 use crate::request::safeguards;
 use crate::signatures::Sender;
 use crate::{attributes, digests};
@@ -79,7 +78,6 @@ pub struct Call {
     pub headers: HeaderMap,
     /// The object data, until an operation takes it.
     pub payload: Option<Box<Payload>>,
-    pub elements: NewElements,
     pub is_form: bool,
     /// The request adds to an upload whose settings were checked when the same user created it.
     pub continues_upload: bool,
@@ -121,7 +119,6 @@ impl Call {
             tags: attributes::requested_tags(&headers, is_form)?,
             headers,
             payload: None,
-            elements: NewElements::default(),
             is_form,
             continues_upload: false,
             uri: request.uri,

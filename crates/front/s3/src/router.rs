@@ -4,16 +4,15 @@
 //! operation gets those from its [`Call`].
 
 use crate::attributes::STANDARD_HEADERS;
-use crate::blocked_encryption::BlockedEncryption;
 use crate::call::{Call, parameter, set};
 use crate::error::Result;
-use crate::request::elements::NewElements;
 use crate::request::safeguards;
 use crate::service::text_of;
 use crate::{keepalive, ops};
 use cairn_objects::catalog::GatewaySettings;
 use hyper::http::Extensions;
 use hyper::{Method, Request, Response, Uri};
+use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::validation::NameValidation;
@@ -95,12 +94,17 @@ impl Router {
         let mut builder = S3ServiceBuilder::new(ops::Operations);
         builder.set_host(domains);
         builder.set_validation(BucketNames);
+        let mut config = S3Config::default();
+        // The gateway reads object data itself, and has judged the request by its subresources, not by `x-id`.
+        config.put_object_max_size = None;
+        config.normalize_content_length = false;
+        config.operation_id_routing = false;
+        builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         Self(builder.build())
     }
 
-    pub async fn run(&self, method: Method, mut call: Call, mut document: String) -> Result<Response<Body>> {
+    pub async fn run(&self, method: Method, call: Call, document: String) -> Result<Response<Body>> {
         safeguards::check_elements(&call.uri, &document)?;
-        call.elements = NewElements::extract(&call.uri, &mut document)?;
         let mut request = Request::new(Body::from(document));
         *request.uri_mut() = plain_target(&call.uri)?;
         *request.method_mut() = method;
@@ -128,7 +132,6 @@ impl Router {
                 text_of(&response).replace("&quot;", "").replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>");
             *response.body_mut() = text.into();
         }
-        BlockedEncryption::add_to(&mut response);
         Ok(response)
     }
 }

@@ -11,7 +11,7 @@ mod page_sums;
 
 use crate::base::Room;
 use page_sums::PageSums;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::FileExt;
@@ -336,11 +336,11 @@ impl std::fmt::Debug for Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> Result<u64> {
+    fn len(&self) -> std::result::Result<u64, BackendError> {
         Ok(self.0.file.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> std::result::Result<(), BackendError> {
         cairn_env_real::coroutine::read_exact_at(&self.0.file, offset, out)?;
         if !cairn_stdx::planted!("mds_image_rot_unseen") {
             self.0.sums().check(offset, out)?;
@@ -351,7 +351,7 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> std::result::Result<(), BackendError> {
         // Growing only adds a hole. After a truncation, the pieces past the end must be allocated again.
         self.0.file.set_len(len)?;
         self.0.space().truncate(len);
@@ -359,11 +359,11 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<()> {
-        self.0.file.sync_data()
+    fn sync_data(&self) -> std::result::Result<(), BackendError> {
+        Ok(self.0.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> std::result::Result<(), BackendError> {
         let image = &*self.0;
         loop {
             match image.try_write(offset, data) {
@@ -373,7 +373,7 @@ impl StorageBackend for Backend {
                     }
                     image.refused.store(true, Ordering::Release);
                     if !image.waits_when_full.load(Ordering::Acquire) || image.closing.load(Ordering::Acquire) {
-                        return Err(error);
+                        return Err(error.into());
                     }
                     image.waits.store(true, Ordering::Release);
                     image.short.store(true, Ordering::Release);
@@ -381,7 +381,7 @@ impl StorageBackend for Backend {
                 }
                 done => {
                     image.waits.store(false, Ordering::Release);
-                    return done;
+                    return Ok(done?);
                 }
             }
         }

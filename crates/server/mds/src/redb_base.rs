@@ -297,7 +297,7 @@ fn begin_format(database: &Database) -> Result<(), BaseError> {
     let old = txn.open_table(STATE).map_err(failed)?;
     txn.delete_table(INCOMING).map_err(failed)?;
     let mut new = txn.open_table(INCOMING).map_err(failed)?;
-    for pair in old.range::<&[u8]>(..).map_err(failed)? {
+    for pair in old.range(..).map_err(failed)? {
         let (key, value) = pair.map_err(failed)?;
         new.insert(key.value(), seal(key.value(), value.value()).as_slice()).map_err(failed)?;
     }
@@ -415,7 +415,7 @@ impl BaseKv for RedbBase {
         if from >= to {
             return Vec::new();
         }
-        let read = || pairs_of(self.table.range::<&[u8]>(from..to).map_err(failed)?, limit, usize::MAX);
+        let read = || pairs_of(self.table.range(from..to).map_err(failed)?, limit, usize::MAX);
         guarded(read).unwrap_or_else(|error| abandon_image(error))
     }
 }
@@ -473,7 +473,7 @@ impl ImageReader for RedbReader {
     fn next_pairs(&mut self, bytes_max: usize) -> Result<Pairs, BaseError> {
         use std::ops::Bound;
         let from = self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let range = || self.table.range::<&[u8]>((from, Bound::Unbounded)).map_err(failed);
+        let range = || self.table.range((from, Bound::Unbounded)).map_err(failed);
         let out = guarded(|| pairs_of(range()?, usize::MAX, bytes_max))?;
         if let Some((key, _)) = out.last() {
             self.after = Some(key.clone());

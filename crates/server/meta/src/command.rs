@@ -144,7 +144,7 @@ impl Command {
     /// Encodes the command with an explicit stamp. A new cluster takes its level from the stamp of its first command.
     pub fn encode_at(&self, level: Level) -> Vec<u8> {
         let stamp = u8::try_from(level.0).expect("levels are small");
-        postcard::to_extend(self, vec![stamp]).expect("every command can be encoded")
+        postcard::to_vec(&(stamp, self)).expect("every command can be encoded")
     }
 
     /// Decodes a command and its stamp. `reads` is the highest level that the caller supports.

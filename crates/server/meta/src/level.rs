@@ -25,9 +25,9 @@ impl Globals {
 impl Server {
     /// Encodes the record for a cluster at `level`. Fields of later levels follow those of earlier ones.
     pub(crate) fn encode(&self, level: Level) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(self).expect("every record can be encoded");
+        let mut bytes = postcard::to_vec(self).expect("every record can be encoded");
         if level >= since::BUSY {
-            bytes = postcard::to_extend(&self.busy, bytes).expect("every record can be encoded");
+            postcard::to_extend(&self.busy, &mut bytes).expect("every record can be encoded");
         }
         bytes
     }
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(hex(&call(MdsRequest::LevelRaise { level: Level(2) })), "0201000000013e0202");
         // A stamp below the first level would stop every server that reads it.
         assert!(Command::decode(&call(MdsRequest::LevelRaise { level: Level(0) }), Level(1)).is_ok());
-        let globals = postcard::to_stdvec(&Globals { version: 2, ..Globals::default() }).unwrap();
+        let globals = postcard::to_vec(&Globals { version: 2, ..Globals::default() }).unwrap();
         assert_eq!((globals[0], Globals::level_in(&globals)), (2, Level(2)));
     }
 

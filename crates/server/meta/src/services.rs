@@ -45,7 +45,7 @@ pub fn service_values(state: &dyn Kv, prefix: &str) -> Vec<(String, Vec<u8>)> {
 
 /// Writes a key of the services' table into such a state, as of this log index.
 pub fn put_service_value(state: &mut dyn Kv, key: &str, value: Vec<u8>, revision: u64) {
-    let row = postcard::to_extend(&ServiceValue { value, revision, owner: None }, vec![VERSION]);
+    let row = postcard::to_vec(&(VERSION, ServiceValue { value, revision, owner: None }));
     state.put(&row_key(key), row.expect("every record can be encoded"));
 }
 
@@ -59,7 +59,7 @@ pub fn edit_service_value(page: &mut crate::Pairs, key: &str, edit: impl FnOnce(
     let Some((_, row)) = page.iter_mut().find(|(name, _)| service_key(name) == Some(key)) else { return };
     let mut stored = decode_row::<ServiceValue>(row);
     edit(&mut stored.value);
-    *row = postcard::to_extend(&stored, vec![VERSION]).expect("every record can be encoded");
+    *row = postcard::to_vec(&(VERSION, stored)).expect("every record can be encoded");
 }
 
 fn owner_key(owner: ClientId, key: &str) -> Vec<u8> {

@@ -631,5 +631,5 @@ pub(crate) fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> T {
 }
 
 fn encode_plain<T: Serialize>(record: &T) -> Vec<u8> {
-    postcard::to_stdvec(record).expect("every record can be encoded")
+    postcard::to_vec(record).expect("every record can be encoded")
 }

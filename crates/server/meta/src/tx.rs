@@ -146,7 +146,7 @@ impl Tx {
     pub(crate) fn encode_record<T: Record>(&mut self, record: &T) -> Vec<u8> {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
-        let scratch = postcard::to_extend(record, scratch).expect("every record can be encoded");
+        postcard::to_extend(record, &mut scratch).expect("every record can be encoded");
         self.finish_encoding(scratch)
     }
 

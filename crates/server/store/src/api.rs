@@ -362,7 +362,7 @@ pub struct ReadData {
     /// CRC-64 of each block; unmapped blocks have that of zeros.
     pub checksums: Checksums,
     /// For each block whether it holds data.
-    pub mapped: SmallVec<[bool; 16]>,
+    pub mapped: SmallVec<bool, 16>,
     /// The unsettled write of each block, or zeros for a settled one. Empty if all are settled, or labels were not
     /// requested.
     pub labels: Vec<(Epoch, Sequence)>,

@@ -6,7 +6,7 @@ use cairn_types::ChunkVersion;
 use std::sync::Arc;
 
 /// The entries of the blocks of one read.
-pub(crate) type CopiedEntries = smallvec::SmallVec<[Entry; 1]>;
+pub(crate) type CopiedEntries = smallvec::SmallVec<Entry, 1>;
 
 pub(crate) const LEAF_ENTRIES: usize = LEAF_BLOCKS as usize;
 const SLOT_BITS: u32 = 40;
@@ -154,7 +154,7 @@ impl Leaf {
                     out[base + usize::from(*at) - start] = *entry;
                 }
             }
-            Self::Array(array) => out.extend_from_slice(&array[start..start + count]),
+            Self::Array(array) => out.extend(&array[start..start + count]),
         }
     }
 

@@ -43,8 +43,8 @@ pub(crate) struct ReadOp {
     entries: CopiedEntries,
     labels: Vec<Mark>,
     /// First block (from `first`) and blocks of each device read. Unmapped blocks may lie within.
-    runs: SmallVec<[(u32, u32); 2]>,
-    pieces: SmallVec<[Option<Buf>; 1]>,
+    runs: SmallVec<(u32, u32), 2>,
+    pieces: SmallVec<Option<Buf>, 1>,
     outstanding: u32,
     ordinal: Option<u64>,
 }

@@ -63,7 +63,7 @@ pub fn agent(
 
 fn config(host: &str, roots: Option<&[Certificate<'static>]>) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(cairn_reload::crypto_provider()))
         .root_certs(roots.map_or(RootCerts::WebPki, RootCerts::new_with_certs));
     let config = ureq::Agent::config_builder()
         .tls_config(tls.build())

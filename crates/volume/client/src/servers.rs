@@ -983,7 +983,7 @@ fn transmit(io: &mut Io<'_>, link: LinkId, id: u64, packet: &Packet) {
         link,
         kind: packet.kind,
         id,
-        prefix: Prefix::from_slice(&packet.prefix),
+        prefix: Prefix::from(&packet.prefix[..]),
         payload: packet.payload.clone(),
     });
 }

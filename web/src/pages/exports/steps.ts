@@ -31,6 +31,7 @@ export async function runSteps(steps: Step[], { describe, isUncertain }: Errors)
       }
       throw new Error(
         [describe(error), ...left, left.length > 0 ? "Then try again." : "Nothing is left behind."].join("\n"),
+        { cause: error },
       );
     }
   }

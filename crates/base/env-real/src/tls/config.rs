@@ -5,7 +5,7 @@ use crate::raw_keys::KeyPair;
 use crate::trust::Fingerprint;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{cipher_suite, default_provider};
+use rustls::crypto::ring::cipher_suite;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use std::net::Ipv4Addr;
@@ -17,7 +17,7 @@ const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 
 /// [`super::keys`] knows only this cipher suite.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![cipher_suite::TLS13_AES_128_GCM_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..cairn_reload::crypto_provider() })
 });
 
 /// The key pair of a host, or of an invitation.

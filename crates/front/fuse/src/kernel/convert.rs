@@ -57,15 +57,15 @@ pub(crate) fn file_type(kind: InodeKind) -> FileType {
     }
 }
 
-/// The kind a `mknod` mode asks for.
-pub(crate) fn kind_of_mode(mode: u32) -> Option<InodeKind> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Some(InodeKind::File),
-        libc::S_IFIFO => Some(InodeKind::Fifo),
-        libc::S_IFSOCK => Some(InodeKind::Socket),
-        libc::S_IFCHR => Some(InodeKind::CharDevice),
-        libc::S_IFBLK => Some(InodeKind::BlockDevice),
-        _ => None,
+/// The kind that `mknod` makes.
+pub(crate) fn inode_kind(kind: FileType) -> Option<InodeKind> {
+    match kind {
+        FileType::RegularFile => Some(InodeKind::File),
+        FileType::NamedPipe => Some(InodeKind::Fifo),
+        FileType::Socket => Some(InodeKind::Socket),
+        FileType::CharDevice => Some(InodeKind::CharDevice),
+        FileType::BlockDevice => Some(InodeKind::BlockDevice),
+        FileType::Directory | FileType::Symlink => None,
     }
 }
 

@@ -5,10 +5,9 @@
 
 use crate::kernel::connection::Connection;
 use crate::kernel::convert::{
-    BLOCK_SIZE, absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now,
+    BLOCK_SIZE, absent_attr, code, file_attr, file_type, inode_kind, open_flags, time_or_now,
 };
 use crate::kernel::lock_bursts::LockBursts;
-use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::removal_reply;
 use crate::kernel::replies::{
     GENERATION, add_with_attributes, attr_reply, empty_reply, entry_reply, id, send_entry, xattr_reply,
@@ -28,7 +27,7 @@ use cairn_vfs::hand_over::WaitingLock;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::dirty_pages;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
-use cairn_vfs::locks::{Lock, ReadLocks, Unlock};
+use cairn_vfs::locks::{Lock, ReadLocks, Span, Unlock};
 use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::dir::Line;
@@ -40,10 +39,11 @@ use cairn_vfs::ops::{space, unnamed};
 use cairn_vfs::snapshots::{is_in_snapshot, shown_number};
 use cairn_wire::mds::{InodeKind, NAME_MAX, RenameMode, SetAttr};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
+    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, TimeOrNow, Whence,
+    WriteFlags, XattrFlags,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -51,14 +51,11 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 /// Largest write in one request; larger ones arrive as several.
 const WRITE_SIZE_MAX: u32 = 1 << 20;
 /// Requests the kernel may have under way in the background: read-ahead, write-back, asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 256;
-/// From `linux/fuse.h`; `fuser` lacks it. Without it, the kernel does not pass sync(2) and syncfs(2) on.
-const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 /// Stands for the user or group of a request that names none, and has no rights.
 const NO_ID: u32 = u32::MAX;
 
@@ -184,6 +181,40 @@ impl Kernel {
         });
     }
 
+    fn change_lock(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        wanted: Lock,
+        kind: LockType,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let caller = caller_of(request);
+        self.connection.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        if let Err(error) = self.lock_holders.note_lock(wanted.handle, inode.0) {
+            self.log.line(format_args!("if this mount dies, the next one will not know who has lost a lock: {error}"));
+        }
+        let attempt = if kind == LockType::Unlock { ReadLocks::try_unlock } else { ReadLocks::try_lock };
+        if attempt(&self.read_locks, InodeId(inode.0), wanted) {
+            reply.ok();
+            return self.lock_bursts.note_answer(&self.connection.device);
+        }
+        if waits && kind != LockType::Unlock {
+            let waiting = WaitingLock {
+                request: request.request_id().0,
+                inode: InodeId(inode.0),
+                lock: wanted,
+                thread: request.pid(),
+            };
+            return self.run(move |core| core.wait_for_lock(waiting, empty_reply(reply)));
+        }
+        self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
+            done if kind == LockType::Unlock => core.unlock(id(core, inode), Unlock::Range(wanted), done),
+            done => core.lock(id(core, inode), wanted, None, done),
+        });
+    }
+
     /// The process that may have to wait for what the page cache writes to a file it opens.
     fn opener(&self, request: &Request, flags: i32) -> u32 {
         let caches_writes = self.writeback && flags & libc::O_ACCMODE != libc::O_RDONLY;
@@ -199,8 +230,12 @@ fn credentials_of(request: &Request) -> Credentials {
     Credentials { uid: request.uid().unwrap_or(NO_ID), thread: request.pid() }
 }
 
-fn new_file(mode: u32, Owner { uid, gid }: Owner) -> NewNode {
-    NewNode { kind: InodeKind::File, mode: mode & 0o7777, uid, gid, rdev: 0 }
+fn new_node(kind: InodeKind, mode: Mode, owner: Owner) -> NewNode {
+    NewNode { kind, mode: mode.bits().into(), uid: owner.uid, gid: owner.gid, rdev: 0 }
+}
+
+fn record_span(start: u64, end: u64, kind: LockType) -> Span {
+    Span { flock: false, exclusive: kind == LockType::Write, start, end }
 }
 
 fn bytes(name: &OsStr) -> Vec<u8> {
@@ -222,18 +257,14 @@ impl Filesystem for Kernel {
         wanted.set(InitFlags::FUSE_EXPORT_SUPPORT, self.subdir == "/");
         let read_locks = self.read_locks.clone();
         self.run(move |core| core.share_read_locks(read_locks));
-        let mut locks = InitFlags::FUSE_POSIX_LOCKS;
-        locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
-        if !self.local_locks && !recognizes_flock() {
-            self.log.line(format_args!("cannot open /proc/self/mem, so flock locks apply only within this mount"));
-        }
+        let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
         let wanted = if self.local_locks { wanted } else { wanted | locks };
         self.connection.note_init(config, wanted);
         if let Err(missing) = config.add_capabilities(wanted) {
             self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
         }
-        if !wanted.contains(InitFlags::FUSE_FLOCK_LOCKS) {
+        if self.local_locks {
             self.run(|core| dirty_pages::note_local_locks(core));
         }
         self.coherent = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
@@ -243,7 +274,9 @@ impl Filesystem for Kernel {
         if !writes_as_guest {
             let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         }
-        let _ = config.add_capabilities(FUSE_HAS_SYNCFS);
+        let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
+        // It changes the layout of requests, and a mount that is taken over from 0.5.0 has not agreed on it.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         let _ = config.set_max_write(WRITE_SIZE_MAX);
         let _ = config.set_max_background(BACKGROUND_MAX);
         // The kernel offers what the mount's backing device is set to; the mount raises that afterwards.
@@ -292,23 +325,14 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let fuser::SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
         let set = SetAttr {
-            mode: mode.map(|mode| mode & 0o7777),
+            mode: mode.map(|mode| mode.bits().into()),
             uid,
             gid,
             size,
@@ -352,19 +376,21 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let Some(kind) = kind_of_mode(mode) else { return reply.error(code(Errno::EINVAL)) };
+        let Some(kind) = inode_kind(kind) else { return reply.error(code(Errno::EINVAL)) };
         let name = bytes(name);
-        let node = NewNode { kind, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid, rdev };
+        let node = NewNode { rdev, ..new_node(kind, mode, owner) };
         let caller = caller_of(request);
         self.run(move |core| {
             let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
-            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask, done);
+            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask.bits().into(), done);
         });
     }
 
@@ -373,19 +399,18 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = bytes(name);
-        let kind = InodeKind::Directory;
-        let mode = mode & 0o7777;
-        let node = NewNode { kind, mode, uid: owner.uid, gid: owner.gid, rdev: 0 };
+        let node = new_node(InodeKind::Directory, mode, owner);
         let caller = caller_of(request);
         self.run(move |core| {
             let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
-            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask, done);
+            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask.bits().into(), done);
         });
     }
 
@@ -409,11 +434,12 @@ impl Filesystem for Kernel {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = bytes(name);
         let target = bytes(target.as_os_str());
-        let Owner { uid, gid } = owner;
+        let Owner { uid, gid, .. } = owner;
         let caller = caller_of(request);
         self.run(move |core| {
             let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
@@ -445,7 +471,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let old = EntryName { parent: id(core, parent), name };
             let new = EntryName { parent: id(core, new_parent), name: new_name };
-            if let Some(Owner { uid, gid }) = whiteout_owner {
+            if let Some(Owner { uid, gid, .. }) = whiteout_owner {
                 return core.rename_leaving_whiteout(
                     old,
                     new,
@@ -493,17 +519,24 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = bytes(name);
-        let node = new_file(mode, owner);
-        self.create_with(request, parent, name.clone(), flags, reply, move |core, flags, done| {
-            core.create_inheriting(EntryName { parent: id(core, parent), name }, node, umask, flags, done);
+        let node = new_node(InodeKind::File, mode, owner);
+        self.create_with(request, parent, name.clone(), flags.0, reply, move |core, flags, done| {
+            core.create_inheriting(
+                EntryName { parent: id(core, parent), name },
+                node,
+                umask.bits().into(),
+                flags,
+                done,
+            );
         });
     }
 
@@ -511,15 +544,23 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.create_with(request, parent, Vec::new(), flags, reply, move |core, flags, done| {
-            unnamed::create(core, id(core, parent), new_file(mode, owner), umask, flags, done);
+        self.create_with(request, parent, Vec::new(), flags.0, reply, move |core, flags, done| {
+            unnamed::create(
+                core,
+                id(core, parent),
+                new_node(InodeKind::File, mode, owner),
+                umask.bits().into(),
+                flags,
+                done,
+            );
         });
     }
 
@@ -594,17 +635,16 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         let caller = caller_of(request);
-        let wanted = lock_of(request, handle, owner, pid, start, end, kind);
+        let wanted = Lock { span: record_span(start, end, kind), owner: owner.0, handle: handle.0, pid: 0 };
         let reply = move |result: Result<Option<Lock>, Errno>| match result {
             Ok(Some(Lock { span, pid, .. })) => {
-                reply.locked(span.start, span.end, if span.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
+                reply.locked(span.start, span.end, if span.exclusive { LockType::Write } else { LockType::Read }, pid);
             }
-            Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+            Ok(None) => reply.locked(start, end, LockType::Unlock, 0),
             Err(errno) => reply.error(code(errno)),
         };
         self.run(move |core| core.test_lock(id(core, inode), wanted, core.answer_to(caller, Box::new(reply))));
@@ -618,35 +658,28 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let caller = caller_of(request);
-        let wanted = lock_of(request, handle, owner, pid, start, end, kind);
-        self.connection.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
-        if let Err(error) = self.lock_holders.note_lock(handle.0, inode.0) {
-            self.log.line(format_args!("if this mount dies, the next one will not know who has lost a lock: {error}"));
-        }
-        let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
-        if attempt(&self.read_locks, InodeId(inode.0), wanted) {
-            reply.ok();
-            return self.lock_bursts.note_answer(&self.connection.device);
-        }
-        if waits && kind != libc::F_UNLCK {
-            let waiting = WaitingLock {
-                request: request.unique().0,
-                inode: InodeId(inode.0),
-                lock: wanted,
-                thread: request.pid(),
-            };
-            return self.run(move |core| core.wait_for_lock(waiting, empty_reply(reply)));
-        }
-        self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
-            done if kind == libc::F_UNLCK => core.unlock(id(core, inode), Unlock::Range(wanted), done),
-            done => core.lock(id(core, inode), wanted, None, done),
-        });
+        let wanted = Lock { span: record_span(start, end, kind), owner: owner.0, handle: handle.0, pid };
+        self.change_lock(request, inode, wanted, kind, waits, reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        kind: LockType,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let span = Span { flock: true, ..record_span(0, i64::MAX as u64, kind) };
+        self.change_lock(request, inode, Lock { span, owner: owner.0, handle: handle.0, pid }, kind, waits, reply);
     }
 
     fn release(
@@ -784,8 +817,9 @@ impl Filesystem for Kernel {
         inode: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let name = bytes(name);
@@ -795,7 +829,13 @@ impl Filesystem for Kernel {
         }
         let caller = caller_of(request);
         self.run(move |core| {
-            core.setxattr(id(core, inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
+            core.setxattr(
+                id(core, inode),
+                name,
+                value,
+                flags.bits(),
+                core.answer_about_inode(caller, empty_reply(reply)),
+            )
         });
     }
 
@@ -872,13 +912,13 @@ impl Filesystem for Kernel {
         handle: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let caller = caller_of(request);
         let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
-            let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode, done);
+            let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode.bits(), done);
             core.without_privileges(handle.0, bits, core.answer_to(caller, empty_reply(reply)), change);
         });
     }
@@ -888,20 +928,15 @@ impl Filesystem for Kernel {
         request: &Request,
         _inode: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
-        let data = match whence {
-            libc::SEEK_DATA => true,
-            libc::SEEK_HOLE => false,
-            _ => return reply.error(code(Errno::EINVAL)),
-        };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(code(Errno::ENXIO)) };
+        let data = whence == Whence::Data;
         let caller = caller_of(request);
         self.run(move |core| {
             let reply = move |result: Result<u64, Errno>| match result {
-                Ok(found) => reply.offset(found as i64),
+                Ok(found) => reply.offset(found),
                 Err(errno) => reply.error(code(errno)),
             };
             core.seek(handle.0, offset, data, caller, core.answer_to(caller, Box::new(reply)));
@@ -919,7 +954,7 @@ impl Filesystem for Kernel {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let from = CopyEnd { handle: handle_in.0, offset: offset_in };
         let to = CopyEnd { handle: handle_out.0, offset: offset_out };
@@ -927,7 +962,7 @@ impl Filesystem for Kernel {
         let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
-                Ok(copied) => reply.written(copied),
+                Ok(copied) => reply.copied(copied.into()),
                 Err(errno) => reply.error(code(errno)),
             };
             let change = move |core: &Rc<Core>, done| core.copy_range(from, to, len, caller, done);

@@ -6,7 +6,6 @@ pub(crate) mod dispatch;
 pub(crate) mod invalidations;
 pub(crate) mod ioctl;
 pub(crate) mod lock_bursts;
-pub(crate) mod lock_requests;
 pub(crate) mod readers;
 pub(crate) mod removed_dirs;
 mod replies;

@@ -52,12 +52,12 @@ pub(super) fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut Repl
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
         // the C library skips an entry with inode 0.
         let attr = fuser::FileAttr { ino: inode, kind: file_type(line.kind), ..absent_attr() };
-        return reply.add(inode, line.position, name, &ttl, &attr, GENERATION);
+        return reply.add(line.position, name, &ttl, &attr, GENERATION);
     };
     let entry = core.entry(stat, true);
     let ttl = ttl.min(entry.stat.ttl);
     let attr = file_attr(&entry.stat.attr);
-    let is_full = reply.add(inode, line.position, name, &ttl, &attr, Generation(entry.generation));
+    let is_full = reply.add(line.position, name, &ttl, &attr, Generation(entry.generation));
     if !is_full {
         core.entry_sent(&entry);
     }

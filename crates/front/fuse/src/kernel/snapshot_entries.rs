@@ -1,6 +1,6 @@
 //! Answers `FUSE_LOOKUP` and `FUSE_READDIRPLUS` in snapshots.
 //!
-//! There the node id of an entry differs from its inode number, and `fuser` 0.19 takes one from the other. So these
+//! There the node id of an entry differs from its inode number, and `fuser` takes one from the other. So these
 //! replies are written to the device directly. The reply of `fuser` then follows with `EIO`, which the kernel rejects
 //! unless the first write has failed. Layouts: `linux/fuse.h`.
 
@@ -11,7 +11,7 @@ use cairn_vfs::core::{Core, Done, Stat};
 use cairn_vfs::ops::dir::Line;
 use cairn_vfs::snapshots::{shown_attr, shown_number};
 use cairn_wire::mds::InodeKind;
-use fuser::{Generation, INodeNo, ReplyDirectoryPlus, ReplyEntry};
+use fuser::{Generation, ReplyDirectoryPlus, ReplyEntry};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -62,7 +62,7 @@ impl Device {
     }
 
     pub fn reply_to(&self, request: &fuser::Request) -> EntryReply {
-        EntryReply { device: self.clone(), unique: request.unique().0, body: Vec::new() }
+        EntryReply { device: self.clone(), unique: request.request_id().0, body: Vec::new() }
     }
 }
 
@@ -90,7 +90,7 @@ impl EntryReply {
         core.pass(handle, lines, |line| {
             // Only `reply` knows how much the kernel has asked for.
             let name = OsStr::from_bytes(&line.name);
-            if reply.add(INodeNo(0), line.position, name, &Duration::ZERO, &absent_attr(), Generation(0)) {
+            if reply.add(line.position, name, &Duration::ZERO, &absent_attr(), Generation(0)) {
                 return true;
             }
             match line.stat.clone() {

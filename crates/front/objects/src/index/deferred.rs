@@ -11,6 +11,7 @@
 use super::{Overlay, Table, decode, encode, failed};
 use crate::{Error, keys};
 use bytes::Bytes;
+use redb::ReadableTable;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The size of the batches at which a sweep begins. The overlay takes about twice as much memory.
@@ -39,7 +40,7 @@ impl Deferred {
     /// Reads the batches into the overlay.
     pub fn load(table: &Table, overlay: &mut Overlay) -> Result<Self, Error> {
         let mut batches = BTreeMap::new();
-        for entry in table.range::<&[u8]>(&batch_key(0)[..]..=&batch_key(u64::MAX)[..]).map_err(failed)? {
+        for entry in table.range(&batch_key(0)[..]..=&batch_key(u64::MAX)[..]).map_err(failed)? {
             let (key, value) = entry.map_err(failed)?;
             overlay.extend(decode::<Vec<(Bytes, Option<Bytes>)>>(value.value())?);
             batches.insert(keys::number_of(&key.value()[keys::DEFERRED.len() - 1..])?, value.value().len());

@@ -177,21 +177,21 @@ impl File {
 }
 
 impl redb::StorageBackend for File {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(lock(&self.state).len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         let mut state = lock(&self.state);
         if offset + out.len() as u64 > state.len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         self.send_if_overlapping(&mut state, FILE_START + offset, out.len())?;
         out.copy_from_slice(&self.device.read(FILE_START + offset, out.len()).map_err(io::Error::other)?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         let mut state = lock(&self.state);
         if len < state.len {
             // What lies past the end must read as zeros when the file grows again.
@@ -203,15 +203,19 @@ impl redb::StorageBackend for File {
             }
         }
         state.len = len;
-        if state.is_ready { self.write_header(len, state.is_raised).map_err(io::Error::other) } else { Ok(()) }
+        if state.is_ready {
+            self.write_header(len, state.is_raised).map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         self.send(&mut lock(&self.state))?;
-        self.device.run(vec![BlockOp::Flush]).map(drop).map_err(io::Error::other)
+        self.device.run(vec![BlockOp::Flush]).map_err(io::Error::other)?;
+        Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let mut state = lock(&self.state);
         self.send_if_overlapping(&mut state, FILE_START + offset, data.len())?;
         state.pending.insert(FILE_START + offset, data.to_vec());

@@ -26,7 +26,7 @@ use cairn_types::Reserve;
 use deferred::{Deferred, is_version};
 use file::{File, LOG_SIZE, LOG_START, PAGE};
 use filter::Filter;
-use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
 
 /// The bytes of a record or a message.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("the types of this crate serialize")
+    postcard::to_vec(value).expect("the types of this crate serialize")
 }
 
 /// Writes the overlay and a new salt to the database. Returns the bytes by which its records have shrunk.
@@ -224,7 +224,7 @@ impl Index {
         from: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), Error>> + use<'a, T>, Error> {
         let from = from.max(prefix);
-        let mut stored = self.table()?.range::<&[u8]>(from..).map_err(failed)?.peekable();
+        let mut stored = self.table()?.range(from..).map_err(failed)?.peekable();
         let mut recent = self.overlay.range(Bytes::copy_from_slice(from)..).peekable();
         Ok(std::iter::from_fn(move || {
             loop {

@@ -60,7 +60,7 @@ impl Index {
         if is_due {
             self.table = None;
             self.space.removed_size = 0;
-            self.database.compact().map_err(failed)?;
+            self.database.compact(redb::CompactionMode::Balanced).map_err(failed)?;
         }
         Ok(is_due)
     }

@@ -137,6 +137,7 @@ impl BucketAccess {
                 dto::ServerSideEncryptionByDefault { kms_master_key_id: key, sse_algorithm: algorithm.into() };
             let rule = dto::ServerSideEncryptionRule {
                 apply_server_side_encryption_by_default: Some(default),
+                blocked_encryption_types: None,
                 bucket_key_enabled: None,
             };
             let input = dto::PutBucketEncryptionInput {

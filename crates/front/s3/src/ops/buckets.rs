@@ -60,6 +60,7 @@ pub async fn list_buckets(call: &mut Call, input: ListBucketsInput) -> Result<Li
     let describe = |bucket: &Bucket| s3s::dto::Bucket {
         name: Some(bucket.name.clone()),
         creation_date: Some(timestamp(bucket.created_ms)),
+        bucket_arn: None,
         bucket_region: has_parameters.then(|| region_of(bucket).to_owned()),
     };
     let buckets: Vec<_> =
@@ -113,7 +114,8 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
             is_plain = false;
         }
     }
-    let region = input.create_bucket_configuration.and_then(|it| it.location_constraint);
+    let configuration = input.create_bucket_configuration.unwrap_or_default();
+    let region = configuration.location_constraint;
     if let Some(region) = region.as_ref().map(|it| it.as_str()).filter(|it| !["", REGION].contains(it)) {
         // Clients sign for the region that they are told.
         if region.len() > REGION_SIZE_MAX || region.contains(|c: char| c.is_control() || "/,".contains(c)) {
@@ -124,8 +126,8 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
         }
         bucket.documents.insert(LOCATION.to_owned(), region.to_owned());
     }
-    if !call.elements.bucket_tags.is_empty() {
-        let tag_set = tags_to_xml(tags_from_xml(&call.elements.bucket_tags, BUCKET_TAGS_MAX)?);
+    if let Some(tags) = configuration.tags.filter(|tags| !tags.is_empty()) {
+        let tag_set = tags_to_xml(tags_from_xml(&tags, BUCKET_TAGS_MAX)?);
         documents::set(&mut bucket, &Tagging { tag_set })?;
         is_plain &= existing.is_some_and(|old| old.documents.get(Tagging::NAME) == bucket.documents.get(Tagging::NAME));
     }
@@ -136,7 +138,7 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
         }
         // As in us-east-1 a repeated request succeeds, but not if its settings would be ignored.
         Ok(Some(_)) if !is_plain => Err(fail!(BucketAlreadyOwnedByYou, "you have this bucket already")),
-        Ok(_) => Ok(CreateBucketOutput { location: Some(format!("/{}", input.bucket)) }),
+        Ok(_) => Ok(CreateBucketOutput { location: Some(format!("/{}", input.bucket)), bucket_arn: None }),
         Err(error) if matches!(error.mds(), Some(MdsError::Refused(_))) => Err(fail!(TooManyBuckets, "{error}")),
         Err(error) => Err(error.into()),
     }

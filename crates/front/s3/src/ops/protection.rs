@@ -76,10 +76,10 @@ pub async fn get_bucket_encryption(
 ) -> Result<GetBucketEncryptionOutput> {
     let bucket = call.bucket(&input.bucket, "GetEncryptionConfiguration", None).await?;
     let found = documents::get(&bucket)?;
+    let mut found = found.ok_or_else(|| not_set("ServerSideEncryptionConfigurationNotFoundError"))?;
     if let Some(blocked) = BlockedEncryption::of(&bucket) {
-        call.reply_extensions.insert(blocked);
+        blocked.add_to(&mut found);
     }
-    let found = found.ok_or_else(|| not_set("ServerSideEncryptionConfigurationNotFoundError"))?;
     Ok(GetBucketEncryptionOutput { server_side_encryption_configuration: Some(found) })
 }
 
@@ -89,7 +89,7 @@ pub async fn put_bucket_encryption(
 ) -> Result<PutBucketEncryptionOutput> {
     let bucket = call.bucket(&input.bucket, "PutEncryptionConfiguration", None).await?;
     let mut configuration = input.server_side_encryption_configuration;
-    let blocked = BlockedEncryption::requested(call)?;
+    let blocked = BlockedEncryption::take(&mut configuration)?;
     let lacks_default =
         matches!(&configuration.rules[..], [rule] if rule.apply_server_side_encryption_by_default.is_none());
     // Amazon encrypts every object, so there such a rule means AES256.

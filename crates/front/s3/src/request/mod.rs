@@ -3,7 +3,6 @@
 pub(crate) mod body;
 pub mod chunks;
 pub(crate) mod document;
-pub(crate) mod elements;
 pub mod form;
 pub(crate) mod form_policy;
 pub(crate) mod safeguards;

@@ -89,8 +89,8 @@ fn check_children(document: &str, known: &[&str]) -> Result {
     loop {
         match reader.read_event().map_err(|_| fail!(MalformedXML, "the document is not well-formed"))? {
             Event::Start(element) => {
-                let name = String::from_utf8_lossy(element.name().into_inner());
-                if depth == 1 && !known.contains(&&*name) {
+                let name = element.name().into_inner();
+                if depth == 1 && !known.contains(&name) {
                     return Err(fail!(NotImplemented, "the element {name:.64} is not supported"));
                 }
                 depth += 1;

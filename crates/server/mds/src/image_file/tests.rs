@@ -220,7 +220,8 @@ fn a_page_that_changes_while_the_image_is_open_is_not_read() {
     for offset in [4096, 8192] {
         backend.read(offset, &mut page).unwrap();
         backend.0.file.write_all_at(&[3], offset + 100).unwrap();
-        assert_eq!(backend.read(offset, &mut page).unwrap_err().kind(), ErrorKind::InvalidData);
+        let read = backend.read(offset, &mut page);
+        assert!(matches!(read, Err(BackendError::Io(error)) if error.kind() == ErrorKind::InvalidData));
         backend.write(offset + 7, &[4]).unwrap();
         backend.read(offset, &mut page).unwrap();
     }

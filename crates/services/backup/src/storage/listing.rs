@@ -32,7 +32,7 @@ impl BucketPage {
             };
             match reader.read_event().map_err(|error| DecodeError(error.to_string()))? {
                 Event::Start(element) if path.len() < DEPTH_MAX => {
-                    path.push(String::from_utf8_lossy(element.local_name().as_ref()).into_owned());
+                    path.push(element.local_name().as_ref().to_owned());
                     start = reader.buffer_position() as usize;
                 }
                 Event::End(_) => {

@@ -92,10 +92,8 @@ impl<'a> Scheduler<'a> {
             format!("joined without --unit {unit}")
         } else if self.free_bytes(node, load) < group.memory_bytes() {
             format!("has less than {} of free memory", format_size(group.memory_bytes()))
-        } else if let Some(interface) = self.snapshot.dead_link(node, group) {
-            format!("has no link on {interface}")
         } else {
-            return None;
+            format!("has no link on {}", self.snapshot.dead_link(node, group)?)
         })
     }
 

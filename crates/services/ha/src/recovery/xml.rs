@@ -31,7 +31,7 @@ impl Element {
                     continue;
                 }
                 Event::Text(part) if !open.is_empty() => {
-                    open.last_mut()?.text.push_str(std::str::from_utf8(&part).ok()?.trim());
+                    open.last_mut()?.text.push_str(part.trim());
                     continue;
                 }
                 Event::Empty(tag) => Self::new(&tag, start)?,
@@ -49,15 +49,14 @@ impl Element {
     }
 
     fn new(tag: &BytesStart<'_>, start: usize) -> Option<Self> {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut attributes = BTreeMap::new();
         for attribute in tag.attributes() {
             let attribute = attribute.ok()?;
-            let value = quick_xml::escape::unescape(&text(&attribute.value)).ok()?.into_owned();
-            attributes.insert(text(attribute.key.as_ref()), value);
+            let value = quick_xml::escape::unescape(&attribute.value).ok()?.into_owned();
+            attributes.insert(attribute.key.as_ref().to_owned(), value);
         }
         Some(Self {
-            name: text(tag.name().as_ref()),
+            name: tag.name().as_ref().to_owned(),
             span: start..start,
             text: String::new(),
             children: Vec::new(),

@@ -149,7 +149,8 @@ impl<'a> Archive<'a> {
     }
 
     async fn write_header(&self) -> Result<()> {
-        let mut header = postcard::to_extend(&self.rings, MAGIC.to_vec()).expect("a header is serializable");
+        let mut header = MAGIC.to_vec();
+        postcard::to_extend(&self.rings, &mut header).expect("a header is serializable");
         header.resize(BLOCK_SIZE, 0);
         self.write(0, &header).await
     }

@@ -132,10 +132,10 @@ impl Segment {
         let mut bodies = Vec::new();
         for (key, series) in &self.series {
             let start = bodies.len();
-            bodies = postcard::to_extend(series, bodies).expect("a series is serializable");
+            postcard::to_extend(series, &mut bodies).expect("a series is serializable");
             directory.push((key.0, (bodies.len() - start) as u32, crc32c(&bodies[start..])));
         }
-        let mut bytes = postcard::to_allocvec(&directory).expect("a directory is serializable");
+        let mut bytes = postcard::to_vec(&directory).expect("a directory is serializable");
         let directory_len = bytes.len();
         bytes.append(&mut bodies);
         (bytes, directory_len)

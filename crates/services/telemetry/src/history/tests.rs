@@ -211,7 +211,7 @@ fn a_crash_at_any_block_loses_at_most_the_minute_that_was_being_written() {
 fn a_ring_wraps_around_at_its_end() {
     let device = Memory::default();
     let near_end = Ring { head: RING_SIZE - BLOCK, tail: RING_SIZE - BLOCK, built: 0 };
-    let mut header = postcard::to_extend(&[near_end; 3], b"CAIRNMH1".to_vec()).unwrap();
+    let mut header = postcard::to_vec(&(*b"CAIRNMH1", [near_end; 3])).unwrap();
     header.resize(BLOCK as usize, 0);
     device.blocks.borrow_mut().insert(0, header);
     device.fill(0..4, [Limit { bytes: 2 * BLOCK, segments: 9 }; 3]);

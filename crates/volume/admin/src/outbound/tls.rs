@@ -24,7 +24,7 @@ struct Verifier {
 impl Verifier {
     fn new(given: Vec<CertificateDer<'static>>) -> Option<Self> {
         let mut roots = rustls::RootCertStore::empty();
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = cairn_reload::crypto_provider();
         roots.add_parsable_certificates(given.iter().cloned());
         let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into()).build().ok()?;
         Some(Self { chains, given })
@@ -85,7 +85,7 @@ pub(super) struct TlsConnector(Arc<ClientConfig>);
 impl TlsConnector {
     /// `None` if no certificate can be parsed.
     pub fn new(given: Vec<CertificateDer<'static>>) -> Option<Self> {
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let builder = ClientConfig::builder_with_provider(cairn_reload::crypto_provider().into());
         let builder = builder.with_safe_default_protocol_versions().ok()?.dangerous();
         Some(Self(
             builder.with_custom_certificate_verifier(Arc::new(Verifier::new(given)?)).with_no_client_auth().into(),

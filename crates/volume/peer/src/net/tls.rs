@@ -1,9 +1,9 @@
 //! TLS 1.3 in which both sides prove a raw Ed25519 public key (RFC 7250). A cluster is known by that key's SHA-256.
 
 use cairn_env_real::raw_keys::KeyPair;
+use cairn_reload::crypto_provider;
 use cairn_service::operation::{Error, Result};
 use cairn_types::hex::{decode as unhex, encode as hex};
-use rustls::crypto::ring::default_provider;
 use std::sync::Arc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -54,14 +54,14 @@ impl Key {
 
     /// Connects only to the holder of the key with this fingerprint.
     pub fn connector(&self, fingerprint: &str) -> TlsConnector {
-        let mut config = self.pair.client_config(Arc::new(default_provider()), &self.protocols[0], Some(fingerprint));
+        let mut config = self.pair.client_config(Arc::new(crypto_provider()), &self.protocols[0], Some(fingerprint));
         config.alpn_protocols.clone_from(&self.protocols);
         Arc::new(config).into()
     }
 
     /// Accepts any client that proves a key. The caller decides what that key may do.
     pub fn acceptor(&self) -> TlsAcceptor {
-        let mut config = self.pair.server_config(Arc::new(default_provider()), &self.protocols[0]);
+        let mut config = self.pair.server_config(Arc::new(crypto_provider()), &self.protocols[0]);
         config.alpn_protocols.clone_from(&self.protocols);
         Arc::new(config).into()
     }

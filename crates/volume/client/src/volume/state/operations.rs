@@ -124,7 +124,7 @@ pub(crate) struct Op {
     /// The number of its parts and calls in progress.
     pub left: u32,
     pub error: Option<BlockError>,
-    pub(crate) pieces: SmallVec<[Option<Buf>; 1]>,
+    pub(crate) pieces: SmallVec<Option<Buf>, 1>,
     pub extents: Vec<Extent>,
     pub done: Done,
 }

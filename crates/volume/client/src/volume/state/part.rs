@@ -132,7 +132,7 @@ impl Target {
     }
 }
 
-pub(crate) type Targets = SmallVec<[Target; 3]>;
+pub(crate) type Targets = SmallVec<Target, 3>;
 
 pub(crate) struct WritePart {
     pub unmap: bool,
