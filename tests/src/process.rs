@@ -24,7 +24,7 @@ pub fn little_space(words: &[&str]) -> Option<&'static str> {
 pub fn binary() -> PathBuf {
     let path = std::env::var_os("CAIRN_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let test = std::env::current_exe().expect("a test knows its executable");
-        test.ancestors().nth(2).expect("tests lie in PROFILE/deps").join("cairn")
+        test.ancestors().nth(5).expect("tests lie in PROFILE/build/PACKAGE/HASH/out").join("cairn")
     });
     assert!(
         path.is_file(),
