@@ -13,7 +13,7 @@ use crate::scenario::{
     LogFault, Replaced, SEEDS_AMID_REBUILD, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_TAMPERED_OF, SilentFault,
 };
 use crate::sites::{
-    Kind, Promise, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_DISKS_FROM, SEEDS_LIMITED_FROM,
+    Kind, Promise, SEEDS_ARRIVALS_FROM, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_DISKS_FROM, SEEDS_LIMITED_FROM,
     SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM,
 };
 use crate::world::{MS, SECOND};
@@ -377,6 +377,12 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_CLAIMS_FROM, 1), exactly(bug("hang_up_ends_a_stale_guest", Invariant::Continuity, 300))),
     among((SEEDS_CLAIMS_FROM, 1), exactly(bug("guest_is_served_unclaimed", Invariant::Continuity, 1_000))),
     among((SEEDS_DISKS_FROM, 1), exactly(bug("ended_replica_stays_in_its_group", Invariant::I14, 100))),
+    among((SEEDS_ARRIVALS_FROM, 4), bug("cursor_passes_unwritten_blocks", Invariant::I13, 40)),
+    among((SEEDS_ARRIVALS_FROM, 4), bug("missing_blocks_are_holes", Invariant::I13, 40)),
+    among((SEEDS_ARRIVALS_FROM, 4), bug("fetched_zeros_show_the_parent", Invariant::I13, 40)),
+    among((SEEDS_ARRIVALS_FROM, 4), bug("changed_source_is_trusted", Invariant::I13, 100)),
+    among((SEEDS_ARRIVALS_FROM, 4), bug("recovery_ignores_the_cursor", Invariant::I13, 100)),
+    among((SEEDS_ARRIVALS_FROM + 3, 4), bug("move_frees_what_has_not_arrived", Invariant::I17, 100)),
 ];
 
 /// What came of proving planted bugs.

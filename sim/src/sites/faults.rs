@@ -86,7 +86,7 @@ impl Sites {
 
     /// The nodes of a site, or for none those of the witness.
     fn nodes_of(&self, site: Option<usize>) -> Vec<NodeIndex> {
-        let processes = self.processes_of(site).into_iter().flat_map(|index| self.processes[index].machine.nodes);
+        let processes = self.processes_of(site).into_iter().flat_map(|index| self.processes[index].machine.nodes.clone());
         site.into_iter().flat_map(|site| self.servers[site].nodes).chain(processes).collect()
     }
 
@@ -161,7 +161,7 @@ impl Sites {
             4 | 5 => (0..5).for_each(|_| self.lose_replies()),
             6 | 7 => {
                 // It dies after a time in which it could commit, but not write.
-                let own = self.processes[index].machine.nodes.to_vec();
+                let own = self.processes[index].machine.nodes.clone();
                 let cs = self.servers[0].nodes[1];
                 self.note_trouble(index, 2 * SECOND);
                 self.cut_both_ways(own, vec![cs], 2 * SECOND);
@@ -177,17 +177,17 @@ impl Sites {
         self.shared.workspace.deferring.set(None);
         self.run_until(SECOND, |sites| sites.shared.workspace.deferring.get().is_some());
         let Some(index) = self.shared.workspace.deferring.get() else { return };
-        let own = self.processes[index].machine.nodes;
+        let own = self.processes[index].machine.nodes.clone();
         let mds = self.servers[0].nodes[0];
         self.shared.workspace.note_delay(index, self.shared.time.get(), SECOND);
-        self.cut(vec![mds], own.to_vec(), 200 * MS);
+        self.cut(vec![mds], own.clone(), 200 * MS);
         self.run_for(190 * MS);
         own.into_iter().for_each(|node| self.world.reset_connections(node, mds));
         self.run_for(500 * MS);
     }
 
     pub(super) fn break_within_site(&mut self, site: usize, index: usize, length: u64) {
-        let own = self.processes[index].machine.nodes.to_vec();
+        let own = self.processes[index].machine.nodes.clone();
         let others: Vec<NodeIndex> =
             (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();
         match self.rng.below(14) {
@@ -226,7 +226,7 @@ impl Sites {
     /// A process stalls under its lock, and goes on just after its session has ended. Only the metadata server could
     /// tell it so, and other mounts reach it all the time.
     fn outlast_session(&mut self, site: usize, index: usize) {
-        let own = self.processes[index].machine.nodes.to_vec();
+        let own = self.processes[index].machine.nodes.clone();
         let mds = self.servers[site].nodes[0];
         let cs = self.servers[site].nodes[1];
         let stall = self.rng.range(9 * SECOND, 11 * SECOND);

@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 
 pub(super) const BLOCKS: usize = 120;
 /// Bytes from one block in use to the next. Three of them share a region of a mirror.
-const STRIDE: u64 = 341 * BLOCK_SIZE as u64;
+pub(super) const STRIDE: u64 = 341 * BLOCK_SIZE as u64;
 pub(super) const VOLUME_SIZE: u64 = 160 << 20;
 
 /// A version for each block.

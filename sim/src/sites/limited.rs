@@ -44,7 +44,7 @@ fn require(holds: bool, invariant: Invariant, detail: &str) -> Verdict {
 /// Asks a holder for its volume with all the right numbers. Returns true if the holder has closed the link on it.
 async fn intrude(shared: &Shared, config: &ClientConfig, holder: SocketAddr, attach: &ForwardRequest) -> bool {
     let local = connect(config).await;
-    let links = Links::listen_in_range(&local.client, config, 1, holder.ip()).await.expect("no port is bound");
+    let links = Links::listen_in_range(&local.client, 1, holder.ip()).await.expect("no port is bound");
     let (sender, mut events) = mpsc::unbounded_channel();
     links.on_event(move |event| drop(sender.send(event)));
     let link = links.connect(holder);
@@ -193,7 +193,7 @@ impl Script<'_> {
                 std::future::pending::<()>().await;
             }
         });
-        for node in machine.nodes {
+        for node in &machine.nodes {
             self.0.world.nodes[node.0].limited_key = Some(STRANGER);
         }
         self.0.run_until(30 * SECOND, |_| was_refused.get());

@@ -19,7 +19,9 @@ use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 
 /// Nodes of a machine: one for its byte streams, and one each for two clients and a listener.
-const NODES: usize = 4;
+pub(super) const NODES: usize = 4;
+/// The same where volumes arrive: each client also fetches, and a filler listens.
+pub(super) const NODES_WITH_ARRIVALS: usize = 7;
 
 /// The tasks that were woken. They run in the order of their ids, because tokio's channels wake in a random one.
 type Woken = Arc<Mutex<BTreeSet<u64>>>;
@@ -38,8 +40,8 @@ impl Wake for TaskWaker {
 /// See the module. It outlives its processes.
 pub(super) struct Machine {
     pub name: String,
-    pub nodes: [NodeIndex; NODES],
-    pub addrs: [SocketAddr; NODES],
+    pub nodes: Vec<NodeIndex>,
+    pub addrs: Vec<SocketAddr>,
     pub streams: Rc<Streams>,
     /// The true time at which it was frozen.
     pub paused_since: Cell<Option<u64>>,
@@ -53,7 +55,7 @@ pub(super) struct Machine {
     /// By true time and id.
     timers: RefCell<BTreeMap<(u64, u64), oneshot::Sender<()>>>,
     wake_at: Cell<u64>,
-    is_busy: [Cell<bool>; NODES],
+    is_busy: Vec<Cell<bool>>,
     starting: RefCell<Vec<Starting>>,
     /// One of its nodes was stepped, so tasks may be ready.
     is_stirred: Cell<bool>,
@@ -112,29 +114,29 @@ impl Host for Machine {
 }
 
 impl Machine {
-    pub fn new(world: &mut World, name: String, mut rng: Rng) -> Rc<Self> {
+    pub fn new(world: &mut World, name: String, node_count: usize, mut rng: Rng) -> Rc<Self> {
         let first = world.nodes.len();
-        let addrs = std::array::from_fn(|slot| SocketAddr::from(([127, 9, 0, 1], (7000 + first + slot) as u16)));
-        let nodes = addrs.map(|addr| world.add_node(addr, NodeId::Client(ClientId(0)), Vec::new()));
+        let addrs = Vec::from_iter((0..node_count).map(|slot| SocketAddr::from(([127, 9, 0, 1], (7000 + first + slot) as u16))));
+        let nodes = Vec::from_iter(addrs.iter().map(|addr| world.add_node(*addr, NodeId::Client(ClientId(0)), Vec::new())));
         world.set_clock(nodes[0], rng.below(40_000) as i64 - 20_000, 0);
-        for node in nodes {
-            world.share_clock(nodes[0], node);
+        for node in &nodes {
+            world.share_clock(nodes[0], *node);
         }
         Rc::new(Self {
+            now: Cell::new(world.local_now(nodes[0])),
             name,
             nodes,
             addrs,
             streams: Rc::default(),
             paused_since: Cell::new(None),
             rng: RefCell::new(rng),
-            now: Cell::new(world.local_now(nodes[0])),
             time: Cell::new(world.now()),
             last_id: Cell::new(0),
             tasks: RefCell::default(),
             woken: Woken::default(),
             timers: RefCell::default(),
             wake_at: Cell::new(u64::MAX),
-            is_busy: Default::default(),
+            is_busy: vec![Cell::new(false); node_count],
             starting: RefCell::default(),
             is_stirred: Cell::new(false),
             mounts: RefCell::default(),

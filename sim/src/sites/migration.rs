@@ -190,7 +190,7 @@ impl Sites {
             let serving = Rc::clone(&host).serve(machine.addrs[0].ip(), config);
             async move { drop(serving.await) }
         });
-        for node in machine.nodes {
+        for node in &machine.nodes {
             self.world.nodes[node.0].limited_key = key;
         }
     }

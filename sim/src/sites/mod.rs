@@ -1,6 +1,7 @@
 //! Whole processes in the simulator: guests, gateways, mounts, bridges and the witness, in one cluster or two. They
 //! are the shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
 
+mod arrivals;
 mod claims;
 mod disks;
 mod faults;
@@ -71,6 +72,8 @@ pub const SEEDS_LIMITED_FROM: u64 = SEEDS_MIGRATION_FROM + (1 << 48);
 pub const SEEDS_CLAIMS_FROM: u64 = SEEDS_LIMITED_FROM + (1 << 47);
 /// From here on, a replicated machine gains and loses disks during outages, and then fails over by force.
 pub const SEEDS_DISKS_FROM: u64 = SEEDS_CLAIMS_FROM + (1 << 46) + (1 << 45);
+/// From here on, a volume is used while it arrives: in three of four seeds from a source, and else in a move.
+pub const SEEDS_ARRIVALS_FROM: u64 = SEEDS_DISKS_FROM + (1 << 44) + (1 << 43);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -137,6 +140,8 @@ struct Shared {
     departures: Cell<u64>,
     /// Commands of operators that have succeeded.
     commands: Cell<u64>,
+    /// Bytes per second of a move; 0 for no limit.
+    move_limit: Cell<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -163,6 +168,8 @@ struct Process {
 struct Sites {
     world: World,
     kind: Kind,
+    /// Of each machine.
+    node_count: usize,
     rng: Rng,
     shared: Rc<Shared>,
     servers: Vec<Servers>,
@@ -222,12 +229,15 @@ impl Sites {
             arrivals: Cell::new(0),
             departures: Cell::new(0),
             commands: Cell::new(0),
+            move_limit: Cell::new(0),
         });
         let processes = Vec::new();
         let repairs = Vec::new();
         let log = log::Log::default();
         let clients = Rc::default();
-        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, last_user: None }
+        let has_arrivals = kind == Kind::Move || seed >= SEEDS_ARRIVALS_FROM;
+        let node_count = if has_arrivals { machine::NODES_WITH_ARRIVALS } else { machine::NODES };
+        Self { world, kind, node_count, rng, shared, servers, processes, repairs, log, clients, last_user: None }
     }
 
     fn add<F: Future<Output = ()> + 'static>(
@@ -237,7 +247,7 @@ impl Sites {
     ) -> Rc<Machine> {
         let name = format!("{name}{}", site.map(|site| format!("-{site}")).unwrap_or_default());
         let config = self.servers[site.unwrap_or(0)].client_config(&name);
-        let machine = Machine::new(&mut self.world, name, Rng::new(self.rng.next_u64()));
+        let machine = Machine::new(&mut self.world, name, self.node_count, Rng::new(self.rng.next_u64()));
         small_files::projects::limit(self, &machine);
         let main = Box::new(move |machine| main(machine, config.clone()).boxed_local());
         self.processes.push(Process {
@@ -531,6 +541,12 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_ARRIVALS_FROM && seed % 4 == 3 {
+        return Sites::play(seed, Kind::Move, options, |sites| sites.run_slow_moves(!options.faultless)).0;
+    }
+    if seed >= SEEDS_ARRIVALS_FROM {
+        return Sites::play(seed, Kind::Reopen, options, |sites| sites.run_arrival(!options.faultless)).0;
+    }
     if seed >= SEEDS_DISKS_FROM {
         return Sites::play(seed, Kind::Replication, options, |sites| sites.run_disks(!options.faultless)).0;
     }

@@ -135,7 +135,7 @@ pub(super) async fn await_round(site: Site) {
 }
 
 /// One command in one cluster. Most fail in the cluster that does not have the volume.
-async fn command(kind: Kind, site: &Site, other: usize) -> Result<()> {
+async fn command(shared: &Shared, kind: Kind, site: &Site, other: usize) -> Result<()> {
     let volume = VOLUME.to_owned();
     let to = name_of(other);
     match kind {
@@ -145,7 +145,7 @@ async fn command(kind: Kind, site: &Site, other: usize) -> Result<()> {
             replication::failover(site, Failover { volumes: vec![volume], to, ..Failover::default() }).await.map(drop)
         }
         Kind::Move => {
-            let started = moves::start(site, moves::NewMove { volume, to, bandwidth_limit: 0 }).await;
+            let started = moves::start(site, moves::NewMove { volume, to, bandwidth_limit: shared.move_limit.get() }).await;
             let id = site.cluster.volume(VOLUME).await?.volume;
             started.and(moves::wait(site, id, |_| ()).await).map(drop)
         }
@@ -161,7 +161,7 @@ pub(super) async fn administer(shared: Rc<Shared>, kind: Kind, config: ClientCon
     let site = Site::new(&connect(&config).await);
     loop {
         pause(if kind == Kind::Mirror { 300_000 } else { 30_000 }).await;
-        let outcome = timeout(COMMAND_TIME_MAX, command(kind, &site, other)).await;
+        let outcome = timeout(COMMAND_TIME_MAX, command(&shared, kind, &site, other)).await;
         tracing::info!("the command ends with {outcome:?}");
         shared.commands.set(shared.commands.get() + u64::from(matches!(outcome, Ok(Ok(())))));
     }

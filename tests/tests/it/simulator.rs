@@ -234,6 +234,13 @@ fn a_machine_that_changes_its_disks_during_outages_fails_over_to_its_newest_comm
 }
 
 #[test]
+fn a_volume_that_arrives_reads_as_its_source_through_faults_and_recoveries() {
+    let first = (sites::SEEDS_ARRIVALS_FROM + cairn_testkit::seed(0) % (1 << 42)).to_string();
+    let count = size(8, 400);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
 fn limited_hosts_forward_only_within_their_rights() {
     let first = (sites::SEEDS_LIMITED_FROM + cairn_testkit::seed(0) % (1 << 39)).to_string();
     let count = size(4, 400);

@@ -41,6 +41,7 @@ import { Settings } from "../pages/Settings";
 import { Space } from "../pages/Space";
 import { Usage } from "../pages/Usage";
 import { Attachments } from "../pages/volumes/Attachments";
+import { Arrivals } from "../pages/volumes/Arrivals";
 import { Damage } from "../pages/volumes/Damage";
 import { Quotas } from "../pages/volumes/Quotas";
 import { Templates } from "../pages/volumes/Templates";
@@ -120,6 +121,7 @@ export function Routes() {
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />
+      <Route path="/arrivals" component={Arrivals} />
       <Route path="/damage" component={Damage} />
       <Route path="/files" component={Files} />
       <Route path="/directory-snapshots" component={DirectorySnapshots} />

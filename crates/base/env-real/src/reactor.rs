@@ -343,6 +343,11 @@ impl<P: Process + 'static> Reactor<P> {
         f(&mut self.0.state.borrow_mut().process)
     }
 
+    /// Who this node is to its peers.
+    pub fn identity(&self) -> Identity {
+        self.0.state.borrow().identity.clone()
+    }
+
     /// Sets the id this node has been given; links made from now on carry it.
     pub fn set_identity_node(&self, node: NodeId) {
         self.0.state.borrow_mut().identity.node = node;

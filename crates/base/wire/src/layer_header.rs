@@ -92,6 +92,10 @@ pub enum StripeHeader {
         /// The number of blocks that it expands to.
         plain_blocks: u64,
     },
+    /// The layer has only the bytes below `cursor`. This one is written first, and removed last.
+    Arriving {
+        cursor: u64,
+    },
 }
 
 impl StripeHeader {

@@ -8,6 +8,7 @@ use cairn_types::{ClientId, CsId, Duration, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
+pub mod arrivals;
 pub mod ask;
 pub mod catalog;
 pub mod clocks;

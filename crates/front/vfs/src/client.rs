@@ -115,7 +115,7 @@ impl Backend for ClientBackend {
     fn listen(&self, mount: u64) -> Listening<'_> {
         Box::pin(async move {
             let (config, ip) = self.sharing.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-            Links::listen_with_rights(&self.client, config, mount, *ip).await
+            Links::listen_with_rights(&self.client, mount, *ip).await
         })
     }
 

@@ -5,7 +5,7 @@ use crate::{Nexus, UnitError};
 use cairn_env::block::{BlockError, BlockOp, BlockReply, Extent};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::checksum::crc32c;
-use cairn_types::{Instant, VolumeId};
+use cairn_types::{Instant, LayerId, VolumeId};
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +53,16 @@ pub enum ForwardAction {
     },
     Reserve(Command),
     ReadReservations,
+}
+
+/// From a reader of an arriving layer to its filler, which replies with a [`ForwardAnswer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchRequest {
+    pub layer: LayerId,
+    /// As the metadata servers have named it.
+    pub ticket: [u8; 16],
+    /// A read, or a question about extents.
+    pub action: ForwardAction,
 }
 
 /// From the holder to a forwarder.

@@ -9,6 +9,7 @@
 //!   enough. Its unsettled writes are reconciled by the first holder: every volume is marked as released uncleanly.
 //! - Nothing is deleted. Unused replicas stay on their servers until the operator lifts `mds.recovery.hold`.
 
+mod arrivals;
 mod damaged;
 mod disks;
 mod files;
@@ -166,6 +167,7 @@ fn make(
         version,
         past,
         headers: layers::newest_headers(headers),
+        cursors: arrivals::cursors(headers),
         layered: BTreeSet::new(),
         heads: BTreeMap::new(),
         stripes: Default::default(),
@@ -240,6 +242,8 @@ struct Recovery<'a> {
     past: freed::Past,
     /// Layer headers by data volume.
     headers: BTreeMap<VolumeId, LayerHeader>,
+    /// The cursors in the headers of arriving layers, by data volume.
+    cursors: BTreeMap<VolumeId, u64>,
     /// The volumes that these headers name.
     layered: BTreeSet<VolumeId>,
     /// For each volume with layers its head, or the snapshot that gets a new one.

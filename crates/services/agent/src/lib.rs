@@ -6,6 +6,7 @@
 mod ha;
 mod jobs;
 
+use cairn_admin::arrivals;
 use cairn_admin::attachments::{self, Executor};
 use cairn_client::cluster::{config_dir, host_name};
 use cairn_client::{ClientConfig, LocalClient};
@@ -92,8 +93,10 @@ impl Agent {
             let backups = cairn_hosts::procedures::site::state_dir().join("backup");
             let alerts = cairn_alerts::Alerts::new(&handle);
             let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
+            let open = |origin| arrivals::nbd::open(&origin).or_else(|| cairn_backup::arrivals::open(&local, &origin));
             tokio::select! {
                 biased;
+                never = arrivals::run(&local, &*route, &open) => match never {},
                 never = cairn_ha::host::end_holds(&local) => match never {},
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
@@ -103,7 +106,7 @@ impl Agent {
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
                 never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},
-                () = host.run(&local, route, forget) => {}
+                () = host.run(&local, &*route, forget) => {}
                 never = attachments::serve(&handle, &name, Executor::Agent, &*command) => match never {},
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
                 never = cairn_backup::run(local.clone(), config) => match never {},

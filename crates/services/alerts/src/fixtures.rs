@@ -53,6 +53,7 @@ pub fn view() -> View {
         },
         jobs: Vec::new(),
         long_chains: Vec::new(),
+        arrivals: Vec::new(),
         level: Level::CURRENT,
         leader_level: Level::CURRENT,
         recovery_hold: false,

@@ -167,6 +167,7 @@ impl Observer {
             stat,
             jobs,
             long_chains: local.cluster.long_chains().await?,
+            arrivals: cairn_admin::arrivals::list(&local.cluster).await?,
             level: levels.cluster,
             leader_level: levels.leader,
             failing_channels: Vec::new(),

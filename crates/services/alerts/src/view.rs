@@ -17,6 +17,8 @@ pub struct View {
     pub jobs: Vec<JobInfo>,
     /// Some of the chains of layers that come near their limit.
     pub long_chains: Vec<cairn_wire::mds::layers::LongChain>,
+    /// The volumes and snapshots that still need their source.
+    pub arrivals: Vec<cairn_admin::arrivals::Arrival>,
     /// Release level of the cluster.
     pub level: Level,
     /// Release level of the metadata leader.

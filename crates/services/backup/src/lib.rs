@@ -9,6 +9,7 @@
 mod access;
 mod archive;
 pub mod browse;
+pub mod arrivals;
 mod cache;
 pub mod catalog;
 mod changes;

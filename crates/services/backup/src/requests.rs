@@ -347,7 +347,11 @@ impl Deletion {
         let store = crate::store(local);
         let mut by_series = BTreeMap::<_, (String, Vec<BackupId>)>::new();
         let in_use = tasks::backups_in_use(&store, &self.target).await?;
+        let sources = crate::arrivals::sources(local, &self.target).await?;
         for (id, manifest) in self.backups {
+            if let Some((_, name)) = sources.iter().find(|(source, _)| *source == id) {
+                return Err(Error::Refused(format!("{name} is arriving from backup {id}; wait for that")));
+            }
             if let Some(job) = in_use.get(&id) {
                 return Err(Error::Refused(format!("job {job} reads backup {id}; wait for it, or cancel it")));
             }

@@ -300,6 +300,9 @@ pub async fn remove(local: &Local, name: &str) -> Result<()> {
         let id = job.value.id;
         return Err(Error::Used(format!("job {id} uses the target; wait for it, or run `cairn job cancel {id}`")));
     }
+    if let Some((_, volume)) = crate::arrivals::sources(local, name).await?.first() {
+        return Err(Error::Used(format!("{volume} is arriving from the target; wait for that")));
+    }
     let batch = Batch::new().expect(&old.key, old.revision).delete(old.key).delete(format!("{CREDENTIALS}{name}"));
     let batch = configuration::forget(batch, name);
     store.commit(scheduler::reset(batch, &scheduler::metadata_key(name), false)).await?;

@@ -7,6 +7,7 @@ use crate::net::message::{Introduction, Reply, Request, expect_reply};
 use crate::net::tls::{RELEASE, sha256};
 use crate::site::Site;
 use cairn_admin::access::{hex, unhex};
+use cairn_admin::arrivals::{Origin, Remedy};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::{monotonic, wall};
@@ -419,6 +420,12 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
 #[boxed]
 pub async fn remove(site: &Site, name: &str) -> Result<Option<String>> {
     let peer = site.peer_named(name).await?;
+    for info in site.cluster.arrivals().await?.iter().filter(|info| info.arrival.plan.remedy != Remedy::Fail) {
+        if matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { fingerprint, .. }) if fingerprint == peer.fingerprint) {
+            let name = &info.name;
+            return Err(Error::Used(format!("{name} is arriving from it; wait, or run `cairn arrival give-up {name}`")));
+        }
+    }
     site.forget(&peer).await?;
     Ok(site.notify(&peer, Request::Leave).await)
 }

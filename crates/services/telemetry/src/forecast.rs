@@ -70,6 +70,8 @@ mod tests {
             redundancy: "3".parse().unwrap(),
             stripes: Default::default(),
             compressed: Default::default(),
+            arrivals: 0,
+            arriving_size: 0,
         };
         let forecast = Forecast::new(100 * DAY, &graph, &space);
         (forecast.growth_bytes_per_day, forecast.full_at)

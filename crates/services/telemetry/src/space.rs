@@ -22,6 +22,10 @@ pub struct Allocatable {
     pub stripes: StripeCounts,
     /// What is compressed.
     pub compressed: CompressedBytes,
+    /// The volumes and snapshots that are arriving.
+    pub arrivals: u64,
+    /// The bytes that they will still take, as far as those are counted.
+    pub arriving_size: u64,
 }
 
 /// Asks the metadata servers, so that the figures are those of `df` on a mount.
@@ -36,5 +40,8 @@ pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
     let replicas = pairs.iter().find(|(key, _)| key == "replicas").and_then(|(_, value)| value.parse().ok());
     let redundancy =
         replicas.ok_or_else(|| Error::Failed("the redundancy of the cluster cannot be read".to_owned()))?;
-    Ok(Allocatable { capacity: space.capacity, free: space.free, redundancy, stripes, compressed })
+    let progress = Vec::from_iter(cluster.arrivals().await?.iter().map(|info| info.arrival.progress));
+    let arrivals = progress.len() as u64;
+    let arriving_size = progress.iter().map(|it| it.total.unwrap_or(0).saturating_sub(it.done)).sum();
+    Ok(Allocatable { capacity: space.capacity, free: space.free, redundancy, stripes, compressed, arrivals, arriving_size })
 }

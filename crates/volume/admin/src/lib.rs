@@ -5,6 +5,7 @@
 //! a [`cairn_service::Store`] run anywhere. All fail with [`Error`].
 
 pub mod access;
+pub mod arrivals;
 pub mod attachments;
 pub mod attributes;
 pub mod audit;

@@ -451,6 +451,11 @@ impl LocalClient {
         self.0.reactor.cluster()
     }
 
+    /// Its key and its cluster, for further links of this process.
+    pub fn identity(&self) -> Identity {
+        self.0.reactor.identity()
+    }
+
     /// The directory of the cluster files in which this client's key was found.
     pub fn cluster_dir(&self) -> Option<&Path> {
         self.0.cluster_dir.as_deref()

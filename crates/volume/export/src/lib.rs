@@ -9,15 +9,18 @@
 
 #![warn(missing_docs)]
 
+pub mod fetch;
 pub mod keys;
+pub mod links;
 
 pub use cairn_layers::{Cluster, Error, FileHolder, Volume, packs};
 
 use cairn_cipher::MasterKey;
 use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule, Workers};
-use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
+use cairn_env::block::{BlockDevice, BlockDone, BlockOp, BlockResult};
 use cairn_layers::{Backend, CipherFuture, Lease, LeaseDone};
-use cairn_types::{Duration, Epoch, Instant, Reserve, VolumeId};
+use cairn_types::{Duration, Epoch, Instant, LayerId, Reserve, VolumeId};
+use cairn_wire::mds::arrivals::Server;
 use cairn_wire::mds::encryption::{Encryption, KeyId};
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -29,11 +32,11 @@ use std::rc::Rc;
 /// The cluster as `client` sees it. Call it once for each client, inside a `tokio::task::LocalSet`, and open all
 /// volumes of that client through the result.
 pub fn attach(client: &LocalClient) -> Cluster {
-    Cluster::new(Real(client.clone(), RefCell::default()))
+    Cluster::new(Real(client.clone(), RefCell::default(), fetch::Fetcher::default()))
 }
 
-/// The client, and the master keys that it has unwrapped.
-struct Real(LocalClient, RefCell<BTreeMap<KeyId, MasterKey>>);
+/// The client, the master keys that it has unwrapped, and its links to fillers.
+struct Real(LocalClient, RefCell<BTreeMap<KeyId, MasterKey>>, fetch::Fetcher);
 
 fn as_lease(done: LeaseDone) -> impl FnOnce(Result<LocalVolume, OpenError>) {
     |opened| done(opened.map(|volume| Box::new(RealLease(volume.unmeasured())) as _))
@@ -54,6 +57,10 @@ impl Backend for Real {
 
     fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
         self.0.read_frozen(read, done);
+    }
+
+    fn fetch(&self, server: Server, layer: LayerId, op: BlockOp) -> Pin<Box<dyn Future<Output = BlockResult> + '_>> {
+        Box::pin(self.2.fetch(&self.0, server, layer, op))
     }
 
     fn is_served(&self) -> bool {

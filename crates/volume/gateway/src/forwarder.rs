@@ -2,7 +2,7 @@
 
 use crate::Nexus;
 use crate::gateway::Shared;
-use crate::links::node_of;
+use crate::node_of;
 use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, sealed};
 use crate::pending::Pending;
 use crate::reservations::Attention;

@@ -5,14 +5,12 @@
 //! others forward to it. It asserts rules 2, 3 and 5 of the design, and the simulator checks rule 4.
 
 mod device;
-mod forward_ports;
 mod forwarder;
 mod gateway;
 mod guests;
 mod holder;
 mod host_fence;
 mod instructions;
-mod links;
 mod local;
 mod migratable;
 mod path;
@@ -20,19 +18,17 @@ mod pending;
 mod ports;
 mod reach;
 mod remote;
-mod rights;
 mod roles;
 mod split;
 mod unit;
 mod writers;
 
+pub use cairn_export::links::{ForwardPorts, Links, node_of};
 pub use cairn_forward::{Nexus, UnitError, message, reservations};
 pub use device::UnitDevice;
-pub use forward_ports::ForwardPorts;
 pub use gateway::{Gateway, GatewayOptions};
 pub use guests::GuestLoad;
 pub use instructions::{Instructions, Login, Portal, Reachable};
-pub use links::{Links, node_of};
 pub use local::LocalUnit;
 pub use migratable::{Migratable, MigratableOptions, SaveBaseline};
 pub use ports::{Port, ports, ports_in_service, retire_port, share_portal};

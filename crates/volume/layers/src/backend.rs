@@ -2,8 +2,9 @@
 
 use crate::{Error, Xts};
 use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule, Workers};
-use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
-use cairn_types::{Duration, Epoch, Instant, Reserve, VolumeId};
+use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
+use cairn_types::{Duration, Epoch, Instant, LayerId, Reserve, VolumeId};
+use cairn_wire::mds::arrivals::Server;
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -25,6 +26,10 @@ pub trait Backend {
     fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone);
     /// Reads from a frozen layer, without a lease.
     fn read_frozen(&self, read: FrozenRead, done: FrozenDone);
+    /// Asks the filler of an arriving layer for blocks or extents. Only [`BlockError::Damaged`] is a final error.
+    fn fetch(&self, _server: Server, _layer: LayerId, _op: BlockOp) -> LocalBoxFuture<'_, BlockResult> {
+        Box::pin(async { Err(BlockError::Other("this program cannot read a volume that is arriving".to_owned())) })
+    }
     /// False while no majority of the metadata servers has answered for the term of a lease.
     fn is_served(&self) -> bool;
     /// True if unflushed writes to the volume may be lost. The caller must then report that.

@@ -82,6 +82,16 @@ pub(crate) fn marker_block(marker: &Marker) -> Buf {
     Buf::copy_from(&marker.repeat(BLOCK_SIZE / marker.len()))
 }
 
+/// Blocks as a layer with a parent stores them: with the marker in place of zeros.
+pub(crate) fn mark_zeros(data: Buf, marker: &Buf) -> Buf {
+    if !data.chunks_exact(BLOCK_SIZE).any(|block| block == ZEROS) {
+        return data;
+    }
+    let mut copy = BufMut::copy_from(&data);
+    copy.chunks_exact_mut(BLOCK_SIZE).filter(|block| **block == ZEROS).for_each(|block| block.copy_from_slice(marker));
+    copy.freeze()
+}
+
 /// What a stored block is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stored {

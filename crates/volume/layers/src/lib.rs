@@ -10,6 +10,7 @@
 //! Start at [`Cluster::open`] for the data path, [`admin`] for what operators do, and [`jobs`] for what agents do.
 
 pub mod admin;
+pub mod arrival;
 mod backend;
 mod blocks;
 mod cluster;

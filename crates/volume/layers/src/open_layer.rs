@@ -3,13 +3,13 @@
 //! The caller keeps overlapping operations apart and passes whole blocks.
 
 use crate::blocks::{
-    self, BlockSet, Blocks, Footprint, HEADER_BLOCK, REGION, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage,
+    self, BlockSet, Blocks, Footprint, HEADER_BLOCK, REGION, WHITEOUT_BLOCK, WINDOW, WhiteoutPage,
 };
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
 use cairn_client::SizeRule;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
-use cairn_env::{Buf, BufMut};
+use cairn_env::Buf;
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
@@ -146,14 +146,8 @@ impl OpenLayer {
 
     /// Writes blocks so that they read back the same: over a parent, zeros are stored as the marker.
     pub(crate) async fn write(&self, first: u64, mut data: Buf, mode: WriteMode) -> Result<(), Error> {
-        let is_zero = |block: &[u8]| blocks::classify(block, None) == Stored::Absent;
-        let marker = self.marker.borrow().clone().filter(|_| !planted!("zeros_stored_as_holes"));
-        if let Some(marker) = marker.filter(|_| data.chunks_exact(BLOCK_SIZE).any(is_zero)) {
-            let mut copy = BufMut::copy_from(&data);
-            copy.chunks_exact_mut(BLOCK_SIZE)
-                .filter(|block| is_zero(block))
-                .for_each(|block| block.copy_from_slice(&marker));
-            data = copy.freeze();
+        if let Some(marker) = self.marker.borrow().as_ref().filter(|_| !planted!("zeros_stored_as_holes")) {
+            data = blocks::mark_zeros(data, marker);
         }
         let blocks = first..first + (data.len() / BLOCK_SIZE) as u64;
         let outcome = self
@@ -347,12 +341,15 @@ impl OpenLayer {
             None => self.read(HEADER_BLOCK..HEADER_BLOCK + 1).await.ok().and_then(|block| LayerHeader::decode(&block)),
         };
         if stored.as_ref() != Some(&header) {
-            let data = Buf::copy_from(&header.encode());
-            let write = BlockOp::Write { offset: HEADER_BLOCK * BLOCK_SIZE_U64, data, fua: true };
-            self.run_reserved(write, Reserve::Record).await?;
+            self.write_header_block(&header.encode()).await?;
         }
         *self.header.borrow_mut() = Some(header);
         Ok(())
+    }
+
+    pub(crate) async fn write_header_block(&self, block: &[u8]) -> Result<(), Error> {
+        let write = BlockOp::Write { offset: HEADER_BLOCK * BLOCK_SIZE_U64, data: Buf::copy_from(block), fua: true };
+        self.run_reserved(write, Reserve::Record).await.map(drop)
     }
 
     /// Removes the header from a volume that stays plain after all.

@@ -84,6 +84,20 @@ pub struct Promotion {
     /// The state of the volume in the old cluster at the moment when it was locked there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<Baseline>,
+    /// Present if the snapshot was not sent, and is to arrive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rest: Option<Rest>,
+}
+
+/// The last difference of a move that switches before it is copied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rest {
+    /// The snapshot that it is a difference to, which the destination has.
+    pub base: String,
+    /// The size of the volume in bytes.
+    pub size: u64,
+    /// Most bytes per second of the copy; 0 for no limit.
+    pub bandwidth_limit: u64,
 }
 
 /// The state of a volume under a lease, by which a client detects later writes of others.

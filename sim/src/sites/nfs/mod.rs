@@ -109,7 +109,7 @@ impl Scene<'_> {
             }
         });
         for process in &sites.processes[SERVERS.start..] {
-            let nodes = process.machine.nodes;
+            let nodes = process.machine.nodes.clone();
             let skew = sites.rng.below(2 * CLOCK_SKEW_MAX);
             sites.world.set_clock(
                 nodes[0],

@@ -234,35 +234,34 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
 function Restore({ target, backup }: Subject) {
   const name = useField(backup.volume);
   const replicas = useField("");
-  const salvage = useField(false);
-  const body = {
-    backups: [backup.id],
-    name: name.value,
-    replicas: replicas.value || undefined,
-    salvage: salvage.value,
-  };
+  const [salvage, live, into] = [useField(false), useField(false), useField(false)];
+  const options = into.value
+    ? { into: name.value, live: live.value }
+    : { name: name.value, replicas: replicas.value || undefined, live: live.value, salvage: salvage.value };
+  const body = { backups: [backup.id], ...options };
   return (
     <ActionDialog
       title={`Restore ${backup.volume}`}
       submit="Restore"
       blocked={name.value === "" && "Enter a name."}
-      command={cairn("backup restore", [backup.id], {
-        target,
-        name: name.value,
-        replicas: replicas.value,
-        salvage: salvage.value,
-      })}
+      command={cairn("backup restore", [backup.id], { target, ...options })}
       run={async () => {
         const params = { path: { name: target } };
         return reportRestore(await call(api.POST("/backup-targets/{name}/restore", { params, body })));
       }}
     >
-      <p>The backup becomes a new volume, with the tags and settings that it had. No existing volume is changed.</p>
+      <p>
+        {into.value
+          ? "The backup becomes a snapshot of the volume with this name, which can then be rolled back to it."
+          : "The backup becomes a new volume, with the tags and settings that it had. No existing volume is changed."}
+      </p>
       <Fields>
         <TextField label="Name" {...name} />
-        <TextField label="Replicas" placeholder="As it had" {...replicas} />
+        {!into.value && <TextField label="Replicas" placeholder="As it had" {...replicas} />}
       </Fields>
-      <Checkbox label="If it is damaged, restore the rest and list the holes in the job" {...salvage} />
+      <Checkbox label="Make it a snapshot of an existing volume" {...into} />
+      <Checkbox label="Make it usable at once, and copy in the background" {...live} />
+      {!into.value && <Checkbox label="If it is damaged, restore the rest and list the holes in the job" {...salvage} />}
     </ActionDialog>
   );
 }

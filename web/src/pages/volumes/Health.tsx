@@ -7,8 +7,10 @@ import { Status, type Tone } from "../../ui/display";
 const HEALTH: Record<Schemas["VolumeHealth"], [Tone, string]> = {
   healthy: ["ok", "All replicas and shards are reachable."],
   unknown: ["idle", "Not all of its chunks have been examined."],
+  arriving: ["warn", "A part is still at its source, and is read from there."],
   degraded: ["warn", "Some replicas or shards are missing or unreachable. I/O continues."],
   blocked: ["bad", "Some chunks have fewer reachable replicas than the minimum. Their writes wait."],
+  stranded: ["bad", "A part is still at a source that fails or was given up. The tab Arriving says why."],
   offline: ["bad", "Some data is unreachable. Its reads and writes wait."],
   damaged: ["bad", "Some data is lost, and its reads fail. The tab Lost data has the ranges."],
 };

@@ -10,6 +10,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Problems } from "../../ui/Findings";
 import { Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
+import { VolumeArrivals } from "./Arrivals";
 import {
   DeleteVolume,
   EditVolume,
@@ -113,6 +114,7 @@ function Details({ volume }: { volume: Volume }) {
   return (
     <Page title={volume.name} parent={PARENT} status={status} actions={actions}>
       <Problems thing={`volume:${volume.id}`} />
+      <VolumeArrivals id={volume.id} />
       <section className="panel columns padded" aria-label="Details">
         <Facts>
           {{

@@ -28,6 +28,7 @@ export function VolumeTabs() {
     "/templates": "Templates",
     "/attachments": "Attachments",
     "/quotas": "Directory quotas",
+    "/arrivals": "Arriving",
     "/damage": "Lost data",
   };
   const tabs = { "/volumes": "Volumes", ...(useSeesCluster() && ofCluster), "/trash": "Trash" };

@@ -2,6 +2,7 @@
 
 pub mod agent;
 mod alerts;
+pub mod arrival;
 pub mod attach;
 pub mod attr;
 pub mod auth;

@@ -72,6 +72,9 @@ pub enum Verb {
     /// Shows what holds the space: volumes, snapshots, the trash, files and buckets.
     #[command(add = DATA, add = Facts::READS)]
     Space,
+    /// Follows the volumes that are used while they arrive from an import, a restore or a move.
+    #[command(subcommand, add = DATA)]
+    Arrival(arrival::ArrivalCommand),
     /// Lists the volumes, files and objects that have lost data, and gets back what is left.
     #[command(subcommand, add = DATA)]
     Damage(damage::DamageCommand),
@@ -249,6 +252,7 @@ pub fn run(context: &Context, verb: &Verb) -> Result<Report> {
         Verb::Directory(it) => directory::run(context, it),
         Verb::File(it) => attr::run(context, it),
         Verb::Space => space::run(context),
+        Verb::Arrival(it) => arrival::run(context, it),
         Verb::Damage(it) => damage::run(context, it),
         Verb::Key(it) => key::run(context, it),
         Verb::Job(it) => job::run(context, it),

@@ -209,7 +209,7 @@ pub enum VolumeVerb {
         #[arg(long)]
         wait: bool,
     },
-    /// Creates a volume from a raw or qcow2 image. Zeros take no space.
+    /// Creates a volume from a raw or qcow2 image, or one that is usable at once from an NBD export.
     #[command(add = Facts::changes("POST /volume-imports", Destroys::Nothing))]
     Import(images::ImportArgs),
     /// Writes a volume or a snapshot to a raw or qcow2 image. Zeros become holes.

@@ -1,6 +1,7 @@
 //! Layers: the requests behind snapshots and clones. Design: `docs/design/layers.md`.
 
-use super::ChunkEntry;
+use super::{ChunkEntry, MdsError};
+use super::arrivals::{ArrivalInfo, ArrivalRequest, Route};
 use super::catalog::Limits;
 use super::file_layers::{FileLayerRequest, FileLayers};
 use super::stripes::{Encoding, SealedInfo};
@@ -15,6 +16,8 @@ pub const LAYER_HEADER_OFFSET: u64 = 1 << 56;
 pub const INDEX_PAGE_SPAN: u64 = 16_384;
 /// Most layers in one chain.
 pub const CHAIN_DEPTH_MAX: usize = 1000;
+/// Longest name of a snapshot, in bytes.
+const SNAPSHOT_NAME_MAX: usize = 200;
 /// Most volumes in one group snapshot.
 pub const CUT_MEMBERS_MAX: usize = 64;
 
@@ -32,6 +35,23 @@ pub enum LayerState {
     Frozen,
     /// Is being filled from a stream.
     Receiving,
+    /// Its content never changes, but is in part still at a source.
+    Arriving {
+        /// The bytes below it are stored.
+        cursor: u64,
+    },
+}
+
+impl LayerState {
+    /// True when the layer always reads the same, and is read without a lease.
+    pub fn is_fixed(self) -> bool {
+        matches!(self, Self::Frozen | Self::Arriving { .. })
+    }
+
+    /// The cursor of an arriving layer.
+    pub fn cursor(self) -> Option<u64> {
+        if let Self::Arriving { cursor } = self { Some(cursor) } else { None }
+    }
 }
 
 /// What makes a layer a snapshot.
@@ -43,6 +63,21 @@ pub struct SnapshotLabel {
     pub id: GlobalId,
     /// Wall-clock time in nanoseconds since 1970.
     pub created_ns: u64,
+}
+
+/// Refuses a name that no snapshot can have.
+///
+/// # Errors
+/// [`MdsError::Invalid`].
+pub fn check_snapshot_name(name: &str) -> Result<(), MdsError> {
+    let is_forbidden = |c: char| c.is_control() || matches!(c, '/' | '@');
+    if name.is_empty() || name.len() > SNAPSHOT_NAME_MAX || name.contains(is_forbidden) || name.trim() != name {
+        return Err(MdsError::Invalid(format!(
+            "a snapshot name has 1 to {SNAPSHOT_NAME_MAX} bytes, no `/` or `@`, no control characters and no space \
+             at either end"
+        )));
+    }
+    Ok(())
 }
 
 /// One layer in the chain of a volume.
@@ -298,6 +333,8 @@ pub enum LayerRequest {
     },
     /// Some of the chains with [`CHAIN_DEPTH_LONG`] layers or more; answered by [`LayerReply::LongChains`].
     LongChains,
+    /// A request about an arriving layer.
+    Arrival(ArrivalRequest),
 }
 
 /// A chain with this many layers is reported, because it comes near [`CHAIN_DEPTH_MAX`].
@@ -367,6 +404,9 @@ pub enum LayerReply {
     ChainWithQos(Box<Chain>, super::qos::Qos),
     /// Whether a file has appends that its size lacks.
     HasAppends(bool),
+    Arrivals(Vec<ArrivalInfo>),
+    /// None when the layer does not arrive any more.
+    Route(Option<Route>),
 }
 
 /// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.
@@ -381,5 +421,6 @@ impl LayerRequest {
         matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
             || matches!(self, File(FileLayerRequest::Get { .. } | FileLayerRequest::HasAppends { .. }))
             || matches!(self, Continuity { .. } | LiveMergeGet { .. } | LongChains)
+            || matches!(self, Arrival(ArrivalRequest::List { .. } | ArrivalRequest::Route { .. }))
     }
 }

@@ -33,6 +33,7 @@ impl MdsRequest {
             | Self::Job(jobs::JobRequest::Wait { .. }) => Level(5),
             Self::Job(jobs::JobRequest::ClaimRepair) | Self::Layer(layers::LayerRequest::LongChains) => Level(6),
             Self::Layer(layers::LayerRequest::File(FileLayerRequest::HasAppends { .. })) => Level(7),
+            Self::Layer(layers::LayerRequest::Arrival(_)) => super::arrivals::ARRIVALS_LEVEL,
             Self::Stripe(
                 stripes::StripeRequest::DraftCommitCompressed { .. } | stripes::StripeRequest::Compressed { .. },
             ) => Level(7),

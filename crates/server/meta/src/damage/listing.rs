@@ -105,7 +105,7 @@ fn loss_at(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss
     if let Some(id) = layer {
         let layer = layers::layer(tx, id).ok()?;
         owner = layer.volume;
-        is_frozen = layer.state == LayerState::Frozen;
+        is_frozen = layer.state.is_fixed();
     }
     let is_volume = tx.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
     let name = if is_volume { layers::shown_name(tx, volume, &inode) } else { String::new() };

@@ -1,6 +1,6 @@
 //! The layer tables checked against each other, for [`crate::Meta::check`].
 
-use crate::layers::{self, files, receive};
+use crate::layers::{self, arrivals, files, receive};
 use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
@@ -32,11 +32,15 @@ pub(crate) fn check_layers(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
                 "nothing needs {id}"
             ),
         }
+        assert_eq!(layer.state.cursor().is_some(), arrivals::is_arriving(tx, id), "the arrival of {id}");
         let is_writable = matches!(layer.state, LayerState::Head | LayerState::Receiving);
         assert!(!(is_writable && has_children), "I13: {id} is writable and has children");
     }
     let counted = [keys::VOLUME_LAYER, keys::CHILD, keys::SNAPSHOT].map(|index| table(index).len());
     assert_eq!(counted, [layers, children, snapshots], "indexes of layers");
+    for (key, _) in table(keys::ARRIVAL) {
+        assert!(layers::layer(tx, LayerId(keys::number(&key, 1))).is_ok(), "an arrival has no layer");
+    }
     for (id, _) in inodes.iter().filter(|(_, inode)| inode.is_hidden() && inode.nlink > 0) {
         assert!(layers::role(tx, VolumeId(id.0)).is_some(), "{id} is a data volume without a use");
     }

@@ -2,7 +2,7 @@
 
 use crate::command::{Answer, Recipient};
 use crate::handlers::LayerHandler;
-use crate::layers::{self, files, merge, receive};
+use crate::layers::{self, arrivals, files, merge, receive};
 use crate::nodes::sessions::Sessions;
 use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
@@ -42,6 +42,9 @@ impl LayerHandler<'_> {
                 layer if layer.state == LayerState::Closing => (holds_head(layer.volume), false),
                 layer if layer.state == LayerState::Receiving => {
                     (receive::receiver(self.tx, id) == Some(client), false)
+                }
+                layer if layer.state.cursor().is_some() => {
+                    (mode == LeaseMode::Exclusive && arrivals::is_filler(self.tx, &self.sessions, client, id), true)
                 }
                 layer => {
                     merge = super::merge::merge_target(self.tx, &self.sessions, client, &layer)

@@ -76,6 +76,10 @@ impl LayerHandler<'_> {
     pub(super) fn queue_merge(&mut self, id: LayerId, child_id: LayerId, may_freeze: bool) {
         let mut layer = layers::layer(self.tx, id).expect("found by the caller");
         let child = layers::layer(self.tx, child_id).expect("indexed");
+        // The end of the arrival examines both layers again.
+        if layer.state.cursor().or(child.state.cursor()).is_some() {
+            return;
+        }
         if self.stripes().merge_by_sealing(&layer, (child_id, &child), may_freeze) {
             return;
         }
@@ -210,7 +214,8 @@ pub(super) fn merge_source(tx: &Tx, id: LayerId, layer: &Layer) -> Option<LayerI
     let children = layers::children(tx, id, 2);
     let is_only = children.len() == 1 || planted!("merge_ignores_second_child");
     let is_only = is_only && files::pinned_size(tx, id).is_none();
-    children.first().copied().filter(|_| is_only && layer.snapshot.is_none() && layer.state == LayerState::Frozen)
+    let child = children.first().copied().filter(|child| !super::arrivals::is_arriving(tx, *child));
+    child.filter(|_| is_only && layer.snapshot.is_none() && layer.state == LayerState::Frozen)
 }
 
 /// True when `client` runs the job that writes into this frozen layer.

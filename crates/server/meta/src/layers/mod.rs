@@ -4,6 +4,7 @@
 //! root of a volume that began as a plain one, which stays in the volume's own inode. This file keeps a layer's record
 //! and its indexes in step; the others implement the requests.
 
+pub(crate) mod arrivals;
 pub(crate) mod check;
 pub(crate) mod cut;
 pub(crate) mod files;
@@ -85,6 +86,7 @@ impl LayerHandler<'_> {
                 live_merge::commit(self, client, volume, head, head_epoch, parent, parent_epoch)
             }
             File(request) => self.file_layer_call(client, request),
+            Arrival(request) => self.arrival_call(client, request),
             ReceiveAbort { layer } => self.receive_abort(client, layer),
             Chain(_)
             | Children { .. }
@@ -134,6 +136,10 @@ impl LayerHandler<'_> {
         }
         if let Some(head) = new.filter(|layer| old.is_none() && layer.state == LayerState::Head) {
             long_chains::note_new_head(self.tx, head);
+        }
+        let is_arriving = |layer: &Layer| layer.state.cursor().is_some();
+        if old.as_ref().is_some_and(is_arriving) && !new.is_some_and(is_arriving) {
+            self.tx.delete(&arrivals::key(id));
         }
         let old_data = old.map(|layer| layer.data);
         let new_data = new.map(|layer| layer.data);

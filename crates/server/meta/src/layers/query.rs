@@ -2,7 +2,7 @@
 
 use super::reply;
 use crate::command::Answer;
-use crate::layers::{self, cut, files};
+use crate::layers::{self, arrivals, cut, files};
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
@@ -11,6 +11,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::{catalog, chunks, leases, qos};
 use cairn_types::{Epoch, LayerId, VolumeId};
+use cairn_wire::mds::arrivals::ArrivalRequest;
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LayerState, SnapshotInfo};
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply};
@@ -47,6 +48,12 @@ pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: 
         LayerRequest::LongChains => reply(LayerReply::LongChains(super::long_chains::list(tx))),
         LayerRequest::LiveMergeGet { volume } => {
             reply(LayerReply::LiveMerge(super::live_merge::state(tx, sessions, *volume)))
+        }
+        LayerRequest::Arrival(ArrivalRequest::List { after }) => {
+            reply(LayerReply::Arrivals(arrivals::list(tx, sessions, *after)?))
+        }
+        LayerRequest::Arrival(ArrivalRequest::Route { layer }) => {
+            reply(LayerReply::Route(arrivals::route(tx, sessions, *layer)))
         }
         other => Err(MdsError::Invalid(format!("not a query: {other:?}"))),
     }
@@ -138,7 +145,7 @@ fn snapshot_info(tx: &Tx, id: LayerId) -> SnapshotInfo {
         volume_name: String::from_utf8_lossy(&volume.text).into_owned(),
         size: layer.size,
         parent: nearest_snapshot(tx, layer.parent).map(|(id, _)| id),
-        frozen: layer.state == LayerState::Frozen,
+        frozen: layer.state.is_fixed(),
         label: layer.snapshot.expect("a snapshot name leads to a named layer"),
     }
 }

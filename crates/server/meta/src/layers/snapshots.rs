@@ -11,11 +11,10 @@ use crate::tx::Tx;
 use crate::volume::locks;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
+pub(crate) use cairn_wire::mds::layers::check_snapshot_name as check_name_syntax;
 use cairn_wire::mds::layers::{CHAIN_DEPTH_MAX, LAYERED_SIZE_MAX, LayerState};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
-/// Longest name of a snapshot, in bytes.
-const SNAPSHOT_NAME_MAX: usize = 200;
 
 impl LayerHandler<'_> {
     pub(super) fn snapshot_rename(&mut self, id: LayerId, name: String) -> Answer {
@@ -149,17 +148,6 @@ impl LayerHandler<'_> {
     }
 }
 
-pub(crate) fn check_name_syntax(name: &str) -> Result<(), MdsError> {
-    let is_forbidden = |c: char| c.is_control() || matches!(c, '/' | '@');
-    if name.is_empty() || name.len() > SNAPSHOT_NAME_MAX || name.contains(is_forbidden) || name.trim() != name {
-        return Err(MdsError::Invalid(format!(
-            "a snapshot name has 1 to {SNAPSHOT_NAME_MAX} bytes, no `/` or `@`, no control characters and no space \
-             at either end"
-        )));
-    }
-    Ok(())
-}
-
 /// Refuses a name that is malformed or taken.
 pub(super) fn check_snapshot_name(tx: &Tx, volume: VolumeId, name: &str) -> Result<(), MdsError> {
     check_name_syntax(name)?;
@@ -188,7 +176,7 @@ fn snapshot(tx: &Tx, id: LayerId) -> Result<Layer, MdsError> {
 /// A snapshot that new layers may be built on.
 pub(crate) fn frozen_snapshot(tx: &Tx, id: LayerId) -> Result<Layer, MdsError> {
     let layer = snapshot(tx, id)?;
-    if layer.state != LayerState::Frozen {
+    if !layer.state.is_fixed() {
         return Err(MdsError::Refused(format!("{} is still being created; try again", layers::layer_name(tx, &layer))));
     }
     check_depth(tx, Some(id))?;

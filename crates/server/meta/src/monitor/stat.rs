@@ -141,6 +141,7 @@ fn health_with(
     } else if fleet.servers.values().any(|server| ill(server.state()))
         || !unhealthy.is_empty()
         || upkeep.damage.has_losses()
+        || crate::layers::arrivals::is_any_stranded(tx)
         || colocation::fault_count(tx, fleet) > 0
         || fleet.probation.is_any_unhealthy(tx.globals.clock_ns)
         || !tx.kv().scan_table(keys::UNHEALTHY, 1).is_empty()

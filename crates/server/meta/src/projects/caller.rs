@@ -204,7 +204,7 @@ pub(super) fn found(is_visible: bool, what: &dyn std::fmt::Display) -> Result<()
 }
 
 fn is_unnamed(layer: &Layer) -> bool {
-    layer.state == LayerState::Frozen && layer.snapshot.is_none()
+    layer.state.is_fixed() && layer.snapshot.is_none()
 }
 
 /// The volume whose holder may write to a data volume. An unnamed layer belongs to its only child.

@@ -32,7 +32,7 @@ pub(super) fn allows(caller: &Caller<'_>, claim: Claim) -> bool {
         |id: LayerId| stored.as_ref().is_some_and(|(own, _)| *own == id || layers::children(tx, *own, 2) == [id]);
     let may_be = |id: LayerId| is_stored_here(id) || is_nobody_elses(caller, id);
     let may_build_on = match layers::layer(tx, parent) {
-        Ok(below) if below.state == LayerState::Frozen => caller.reads_layer(parent),
+        Ok(below) if below.state.is_fixed() => caller.reads_layer(parent),
         Ok(below) => caller.may_open(below.volume, Right::Use),
         Err(_) => is_nobody_elses(caller, parent),
     };

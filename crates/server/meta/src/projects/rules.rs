@@ -270,7 +270,8 @@ fn of_layer(request: &LayerRequest) -> Need<'_> {
         ]),
         // The source may have to be cut, and its pack compacted.
         File(FileLayerRequest::Clone { source, parent, .. }) => Need::All(vec![on(*source, Use), on(*parent, Use)]),
-        MergeCommit { .. } | Detach { .. } | LongChains => Need::Admin,
+        Arrival(cairn_wire::mds::arrivals::ArrivalRequest::Route { layer }) => Need::Layer(*layer),
+        MergeCommit { .. } | Detach { .. } | LongChains | Arrival(_) => Need::Admin,
     }
 }
 

@@ -142,6 +142,7 @@ impl Recovery<'_> {
             let volume = VolumeId(keys::number(&key, 1));
             self.meta.layers().change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
+        self.restore_arrivals(&layers);
         self.install(layers, &old, &plain);
         self.withdraw_loss_of_first_layers(&plain);
         self.note_lost_heads(&old, &plain);
@@ -251,7 +252,7 @@ impl Recovery<'_> {
             let is_kept = |inode: &Inode| inode.nlink > 0 || is_shared;
             let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| is_kept(inode) && inode.chunks > 0);
             let LayerHeader { layer: mut id, volume, parent, marker, size, span, .. } = *header;
-            let state = if header.is_head { LayerState::Head } else { LayerState::Frozen };
+            let state = if header.is_head { LayerState::Head } else { self.fixed_state(*data, span) };
             let snapshot = header.snapshot.clone();
             let mut layer = Layer { data: *data, volume, marker, parent, state, size, span, snapshot, job: None };
             match header.merged_from {
@@ -265,7 +266,7 @@ impl Recovery<'_> {
             // Renaming and deleting do not rewrite the header.
             // A holder that stopped during a cut has left it the header of a head.
             let is_outdated = layer.snapshot.is_some() || (header.is_head && header.merged_from.is_none());
-            let is_cut = |known: &&Layer| matches!(known.state, LayerState::Closing | LayerState::Frozen);
+            let is_cut = |known: &&Layer| known.state == LayerState::Closing || known.state.is_fixed();
             if let Some(known) = old.get(&id).filter(is_cut).filter(|_| is_outdated) {
                 layer.snapshot = known.snapshot.clone();
             }
@@ -297,7 +298,9 @@ impl Recovery<'_> {
             // It was cut under a name that neither its header nor the old state has.
             let lost_name =
                 layer.state == LayerState::Head && old.get(id).is_none_or(|old| old.state == LayerState::Head);
-            layer.state = if is_closing { LayerState::Closing } else { LayerState::Frozen };
+            if layer.state.cursor().is_none() {
+                layer.state = if is_closing { LayerState::Closing } else { LayerState::Frozen };
+            }
             if is_head && *heads.entry(layer.volume).or_insert(*id) == *id {
                 layer.state = LayerState::Head;
                 below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));

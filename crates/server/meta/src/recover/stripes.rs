@@ -97,6 +97,7 @@ impl Recovery<'_> {
                     self.stripes.shards.insert(found.data, ((data, group), position));
                     continue;
                 }
+                Some(StripeHeader::Arriving { .. }) => continue,
                 Some(StripeHeader::Layer { chunks, sealed }) => (chunks, sealed),
                 Some(StripeHeader::Compressed { chunks, sealed, plain_blocks }) => {
                     self.stripes.plain_blocks.insert(found.data, plain_blocks.min(LAYERED_SIZE_MAX / BLOCK_SIZE_U64));
@@ -183,10 +184,13 @@ impl Recovery<'_> {
     /// Runs last. A compressed layer proves that the cluster had its level. Below that, processes that cannot read the
     /// layer could join, and no sealing job could commit another.
     pub(super) fn raise_for_compression(&mut self) {
-        if self.stripes.plain_blocks.is_empty() {
-            return;
+        if !self.stripes.plain_blocks.is_empty() {
+            self.raise_to(since::COMPRESSION);
         }
-        while self.meta.level() < since::COMPRESSION {
+    }
+
+    pub(super) fn raise_to(&mut self, level: cairn_types::Level) {
+        while self.meta.level() < level {
             let next = self.meta.level().next();
             raise_and_migrate(&mut self.meta.tx, &self.meta.sessions, next).expect("it is the next level");
         }

@@ -89,6 +89,8 @@ pub const EXTRAS: u8 = b'e';
 pub const CUT: u8 = b't';
 /// Session that fills a layer from a stream: layer.
 pub const RECEIVE: u8 = b'p';
+/// Source and filler of an arriving layer: layer.
+pub const ARRIVAL: u8 = b' ';
 /// Job of the agents: job; job 0: the last id given out.
 pub const JOB: u8 = b'j';
 /// Job that moves replicas: job.

@@ -86,6 +86,7 @@ records! {
     // The revision and value of a key of `cairn kv`.
     (u64, Vec<u8>),
     // From here on: behind a version byte.
+    cairn_wire::mds::arrivals::Arrival,
     ClientId,
     Cut,
     DataRole,

@@ -1,5 +1,6 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
+mod arrivals;
 mod backlog;
 mod backups;
 pub(crate) mod data;
@@ -322,6 +323,8 @@ pub static RULES: &[Rule] = &[
         "20 or more jobs have waited for 10 minutes, without a break."),
     rule("chain-long", &[Warning, Critical], 5, Check::State(backlog::chains),
         "A volume or file has 800 of its 1,000 layers. Critical from 950."),
+    rule("arrival-waiting", &[Critical], 20, Check::State(arrivals::waiting),
+        "A volume does not arrive from its source, or that was given up."),
     rule("job-failed", &[Warning], 5, Check::State(upkeep::jobs),
         "A job of the last 7 days has failed and was not retried."),
     rule("clock-wrong", &[Warning, Critical], 20, Check::State(network::wrong_clocks),

@@ -45,6 +45,10 @@ fn long_chain(view: &mut View, depth: u32) {
     view.long_chains.push(cairn_wire::mds::layers::LongChain { volume, name: "vm1".to_owned(), depth });
 }
 
+fn arrival(view: &mut View, state: cairn_admin::arrivals::State) {
+    view.arrivals.push(cairn_admin::arrivals::Arrival { state, ..Default::default() });
+}
+
 fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
@@ -319,6 +323,8 @@ const CASES: &[Case] = &[
     (|v| queue(v, 20, 600), "agent-missing WARNING, job-backlog WARNING"),
     (|v| long_chain(v, 949), "chain-long WARNING"),
     (|v| long_chain(v, 950), "chain-long CRITICAL"),
+    (|v| arrival(v, cairn_admin::arrivals::State::Copying), ""),
+    (|v| arrival(v, cairn_admin::arrivals::State::Waiting), "arrival-waiting CRITICAL"),
     (|v| job(v, JobState::Failed), "job-failed:1 WARNING"),
     (
         |v| {

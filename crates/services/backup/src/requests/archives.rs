@@ -159,6 +159,7 @@ impl NewRestore {
         let has_objects = self.selects_objects();
         let overrides = self.overriding(VolumeSettings::default());
         restore::placement(&overrides)?;
+        let is_new_volume = self.name.is_some() || self.suffix.is_some() || self.project.is_some();
         let problem = match () {
             () if overrides != VolumeSettings::default() && is_one(SourceKind::Bucket) => {
                 "a bucket has the replicas, failure domain and tier of the S3 store; see `cairn s3 set`"
@@ -173,6 +174,12 @@ impl NewRestore {
             () if self.name.is_some() && has(SourceKind::Directory) => "a directory gets another path with --to",
             () if self.to.is_some() && self.suffix.is_some() => "a suffix does not go with another path",
             () if self.overwrite && !has_path && !has_objects => "only single files and objects are overwritten",
+            () if self.live && !has(SourceKind::Volume) => "only volumes are restored live",
+            () if self.salvage && (self.live || self.into.is_some()) => "a salvage makes a new volume, and is not live",
+            () if self.into.is_some() && !is_one(SourceKind::Volume) => "only the backup of one volume goes into another",
+            () if self.into.is_some() && (is_new_volume || overrides != VolumeSettings::default()) => {
+                "a snapshot has the name, the project and the placement of its volume"
+            }
             _ => return Ok(()),
         };
         Err(Error::Invalid(problem.to_owned()))
@@ -207,7 +214,11 @@ impl NewRestore {
     /// The name of what the restore of a backup makes.
     pub(super) fn destination(&self, manifest: &Manifest) -> Result<String> {
         Ok(match manifest.id.series.kind {
-            SourceKind::Volume => self.name_of(&manifest.name),
+            SourceKind::Volume => match &self.into {
+                None => self.name_of(&manifest.name),
+                Some(name) if name.contains('@') => name.clone(),
+                Some(volume) => format!("{volume}@restored-{}", cairn_policy::stamp(manifest.id.time_ns)),
+            },
             SourceKind::Directory => String::from_utf8_lossy(&self.paths(manifest)?.1).into_owned(),
             SourceKind::Bucket => format!("{BUCKET_PREFIX}{}", self.bucket_name(manifest)),
         })

@@ -13,7 +13,7 @@ use crate::space::{Budget, Demand};
 use crate::targets;
 use crate::tasks::archive::restore_directory::Nesting;
 use crate::tasks::archive::{buckets, restore_bucket};
-use crate::tasks::{self, Task, restore};
+use crate::tasks::{self, Task, restore, restore_into};
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::placement::Placement;
@@ -181,6 +181,9 @@ impl<'a> RestorePlan<'a> {
 
     async fn task(&mut self, backup: &Manifest, name: &str) -> Result<Task> {
         let local = self.local;
+        if self.request.into.is_some() {
+            return Ok(Task::RestoreInto(restore_into::Restore::new(local, backup, name, self.request.live).await?));
+        }
         if backup.id.series.kind.is_volume() {
             restore::check_name(local, name).await?;
             let task = self.request.task(backup);

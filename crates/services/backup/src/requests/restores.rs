@@ -64,6 +64,10 @@ pub struct NewRestore {
     pub overwrite: bool,
     /// The project that the volumes join. The default is the one that each was in, if that still exists.
     pub project: Option<String>,
+    /// The volumes are usable at once, and arrive in the background. The job of each ends then.
+    pub live: bool,
+    /// Makes the backup a snapshot of this volume: `VOLUME`, or `VOLUME@SNAPSHOT` to name it.
+    pub into: Option<String>,
 }
 
 /// What a restore has begun.
@@ -180,6 +184,7 @@ impl NewRestore {
             salvage: self.salvage,
             suffix: self.suffix.clone(),
             project: self.project.clone(),
+            is_live: self.live,
         }
     }
 }
@@ -198,6 +203,9 @@ pub(crate) async fn restore_named(
     names: &LaterNames,
 ) -> Result<Restoring> {
     new.check()?;
+    if new.live || new.into.is_some() {
+        cairn_admin::arrivals::check_level(&local.cluster).await?;
+    }
     let Everything { backups: mut chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
     // Its deletion may have been a part of the disaster.
     for Manifest { name, id, .. } in chosen.iter().filter(|backup| names.lacks(backup)) {

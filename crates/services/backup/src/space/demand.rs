@@ -84,6 +84,11 @@ impl Demand {
     ) -> Result<Option<Self>> {
         let objects_size = match (task, objects) {
             (Task::Restore(task), _) => return Self::uniform(local, &task.settings, backup.data_size).await.map(Some),
+            (Task::RestoreInto(task), _) => {
+                let mut demand = Self::default();
+                demand.add_data(Protection::of_inode(&local.client, InodeId(task.volume)).await?, None, backup.data_size);
+                return Ok(Some(demand));
+            }
             (Task::RestoreDirectory(task), Some(objects)) => {
                 let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
                 return Box::pin(Self::of_files(task, backup, objects, root)).await.map(Some);

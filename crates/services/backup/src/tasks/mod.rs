@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod lineage;
 pub(crate) mod prune;
 pub(crate) mod restore;
+pub(crate) mod restore_into;
 pub(crate) mod save;
 pub(crate) mod verify;
 
@@ -51,6 +52,7 @@ pub(crate) enum Task {
     SaveArchive(archive::save::Save),
     RestoreDirectory(archive::restore_directory::Restore),
     RestoreBucket(archive::restore_bucket::Restore),
+    RestoreInto(restore_into::Restore),
 }
 
 impl Task {
@@ -63,6 +65,7 @@ impl Task {
         match self {
             Self::Restore(restore::Restore { backup, .. }) | Self::Verify { backup } => Some(backup),
             Self::RestoreDirectory(task) => Some(task.backup),
+            Self::RestoreInto(task) => Some(task.backup),
             Self::RestoreBucket(task) => Some(task.backup),
             _ => None,
         }
@@ -97,7 +100,7 @@ pub(crate) fn job(local: &Local, target: &str, series: &Series, volume: &str, ta
         id: 0,
         kind: match task {
             Task::Save(_) | Task::SaveArchive(_) | Task::Metadata { .. } => Kind::Backup,
-            Task::Restore(_) | Task::RestoreDirectory(_) | Task::RestoreBucket(_) => Kind::Restore,
+            Task::Restore(_) | Task::RestoreDirectory(_) | Task::RestoreBucket(_) | Task::RestoreInto(_) => Kind::Restore,
             Task::Verify { .. } => Kind::Verify,
             Task::Prune { .. } => Kind::Prune,
         },
@@ -262,6 +265,7 @@ impl Attempt {
             Task::Save(task) => Box::pin(save::run(self, &task)).await,
             Task::Metadata { key } => Box::pin(metadata::save(self, key)).await,
             Task::Restore(task) => Box::pin(restore::run(self, &task)).await,
+            Task::RestoreInto(task) => Box::pin(restore_into::run(self, &task)).await,
             Task::Verify { backup } => Box::pin(verify::run(self, &backup)).await,
             Task::Prune { backups, unfinished } => Box::pin(prune::run(self, &backups, unfinished.as_ref())).await,
             Task::SaveArchive(task) => Box::pin(archive::save::run(self, &task)).await,
@@ -275,6 +279,7 @@ impl Attempt {
         match Task::of(&self.job)? {
             Task::Save(task) => Box::pin(save::abandon(self, &task)).await,
             Task::Restore(_) => Box::pin(restore::abandon(self)).await,
+            Task::RestoreInto(task) => Box::pin(restore_into::abandon(self, &task)).await,
             Task::Metadata { .. } => match self.checkpoint() {
                 Some(id) => Box::pin(prune::abandon(self, &id)).await,
                 None => Ok(()),

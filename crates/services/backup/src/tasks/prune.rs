@@ -82,6 +82,8 @@ pub(crate) async fn expire(
     }
     crate::recovered::spare(store, &mut expired, clock.present_time()).await?;
     let in_use = backups_in_use(store, &ours.target).await?;
+    let sources = crate::arrivals::sources(local, &ours.target).await?;
+    expired.retain(|id| sources.iter().all(|(source, _)| source != id));
     let expired = Vec::from_iter(expired.into_iter().filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
     if !expired.is_empty() {
         backup_jobs::submit(store, vec![job(local, &ours.target, &ours.volume, expired)]).await?;

@@ -1,12 +1,13 @@
 //! Creates a volume from a backup. It has a temporary name, and no tags, until all of it is durable.
 
-use super::Attempt;
+use super::{Attempt, restore_into};
 use crate::contents::{self, Content, Holes};
 use crate::format::{BackupId, Manifest, VolumeSettings};
 use crate::objects::Objects;
 use crate::storage::REQUESTS_MAX;
 use crate::{Error, Result, keys, owned};
 use cairn_admin::Error::{Exists, Invalid};
+use cairn_admin::arrivals::Place;
 use cairn_admin::dependents::VM_TAG;
 use cairn_admin::{Local, inheritance, qos, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
@@ -34,6 +35,9 @@ pub(crate) struct Restore {
     /// The project that it must join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
+    /// The volume gets its name at once, and then arrives.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_live: bool,
 }
 
 /// The volume durably holds the backup below `offset`.
@@ -126,7 +130,11 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         }
     };
     attempt.save(attempt.done(), manifest.data_size, &checkpoint).await?;
-    fill(attempt, &objects, &manifest, task.salvage, &mut checkpoint).await?;
+    if task.is_live {
+        arrive(attempt, &manifest, &mut checkpoint).await?;
+    } else {
+        fill(attempt, &objects, &manifest, task.salvage, &mut checkpoint).await?;
+    }
     report_protection(attempt, &task.settings, VolumeId(checkpoint.volume)).await?;
     join_project(attempt, task, VolumeId(checkpoint.volume)).await?;
     reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await?;
@@ -179,6 +187,24 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
     let compression = (is_compressed || inherits_compression).then_some(Compression::when(is_compressed));
     change.tags = wanted.with_compression(compression).to_tags();
     Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)
+}
+
+async fn arrive(attempt: &Attempt, manifest: &Manifest, checkpoint: &mut Checkpoint) -> Result<()> {
+    let cluster = &attempt.local.cluster;
+    let volume = VolumeId(checkpoint.volume);
+    let chain = cluster.chain(ChainOf::Volume(volume)).await?;
+    let head = &chain.layers[0];
+    // An earlier attempt may have begun the arrival. If that has ended, the head may have taken its place.
+    let layer = match head.parent {
+        Some(layer) => layer,
+        None if cluster.volume(&volume.0.to_string()).await?.chunks > 0 => head.layer,
+        None => {
+            cluster.begin_arrival(volume, Place::Root, manifest.size, restore_into::plan(attempt, &manifest.id)).await?
+        }
+    };
+    restore_into::hand_over(attempt, layer).await?;
+    checkpoint.offset = u64::MAX;
+    attempt.save(0, 0, &*checkpoint).await
 }
 
 async fn fill(

@@ -3,10 +3,12 @@
 //! `Bridge` dispatches the requests, and runs replications and moves under the `Claims` on their volumes. `Mirrors`,
 //! `Machines` and the server of attachments each own their state.
 
+mod borrowing;
 mod claims;
 mod destination;
 mod ended;
 mod inbound;
+mod lending;
 mod mirror_requests;
 mod mirrors;
 mod monitor;
@@ -29,7 +31,7 @@ use crate::net::message::{CommandOutput, RouteRequest, RouteResponse};
 use crate::net::socket::Listener;
 use crate::peers::{self, Identity, Peer};
 use crate::site::Site;
-use cairn_admin::{Local, Result};
+use cairn_admin::{Local, Result, arrivals};
 use cairn_env_real::runtime::sleep;
 use cairn_service::{Backoff, Duty};
 use futures::future::LocalBoxFuture;
@@ -128,6 +130,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
     let site = Site::new(&options.local);
     Identity::register(&site.store, &options.address, options.location.as_deref()).await?;
     let acceptor = Identity::read(&site.store).await?.key()?.acceptor();
+    let link_ip = options.host.as_ref().map_or(std::net::Ipv4Addr::LOCALHOST.into(), |host| host.link_ip);
     let bridge = Rc::new(Bridge {
         machines: crate::machines::Machines::new(site.clone(), options.host.as_ref().map(|it| it.files.clone())),
         attachments: crate::attach::Server::new(Site::new(&options.attachments), options.host),
@@ -143,6 +146,8 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
     });
     tracing::info!("the bridge listens on {}", options.address);
     let duty = Duty::new("bridge", "the bridge pauses", BACKOFF);
+    let route = || Some(link_ip);
+    let open = |origin| borrowing::open(&bridge.site, origin);
     loop {
         let active = async {
             let leadership = bridge.site.handle.lead("bridge").await?;
@@ -152,6 +157,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
                 () = server::accept(&bridge, &mut options.listener, &acceptor) => Ok(()),
                 outcome = Box::pin(bridge.machines.run()) => outcome,
+                never = arrivals::run(&options.local, &route, &open) => match never {},
                 outcome = scheduler::run(&bridge) => outcome,
                 outcome = mirrors::run(&bridge.mirrors) => outcome,
             }

@@ -1,29 +1,35 @@
-//! Moves a volume: it copies snapshots while clients write, then pauses them for the last difference and switches.
+//! Moves a volume: it copies snapshots while clients write, then pauses them and switches. A small last difference is
+//! sent in that pause, and a large one arrives afterwards.
 
 use super::Bridge;
 use super::claims::Claim;
+use super::lending;
 use super::sender::Sender;
 use crate::exports::{self, Export};
 use crate::moves::{self, Move, MoveState};
 use crate::net::link::Link;
-use crate::net::message::{Promotion, Purpose, Request};
+use crate::net::message::{Promotion, Purpose, Request, Rest};
 use crate::peers::{Peer, peer_key};
 use crate::site::{optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::locks::Mark;
+use cairn_admin::transfer::changed_size;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
+use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use std::time::Duration;
 
 /// The copying ends when a pass is this short or this small, or after so many passes.
 const PASS_TIME_SHORT: Duration = Duration::from_millis(300);
 const PASS_SIZE_SMALL: u64 = 4 << 20;
 const PASSES_MAX: usize = 8;
+/// A last difference of this size is sent in the pause, however slow the passes seemed.
+const LAST_SIZE_SMALL: u64 = 1 << 20;
 /// How long clients may take to pause, and to stay paused before the switch is given up.
 const PAUSE_WAIT: Duration = Duration::from_secs(3);
 const SWITCH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -50,19 +56,19 @@ impl Bridge {
             };
             let peer = self.site.peer(&record.fingerprint).await?;
             if tracked.source().is_none() {
-                let (mut link, mut sender) = tokio::select! {
+                let (mut link, mut sender, rate) = tokio::select! {
                     biased;
                     copied = self.copy(&claim, &peer, &record, tracked) => copied?,
                     () = self.revoked(&peer.fingerprint) => return Err(unavailable("the peer was removed")),
                 };
-                let switched = timeout(SWITCH_TIME_MAX, self.switch(&peer, &mut link, &mut sender)).await;
+                let switched = timeout(SWITCH_TIME_MAX, self.switch(&peer, &record, &mut link, &mut sender, rate)).await;
                 if !matches!(switched, Ok(Ok(()))) {
                     self.end_switch(volume).await?;
                 }
                 switched.map_err(|_| unavailable("the switch took too long, and was given up"))??;
                 tracked = sender.tracked;
             }
-            self.finish_move(&peer, tracked).await
+            self.finish_move(&claim, &peer, tracked).await
         };
         let outcome = attempt.await;
         if let Some(error) =
@@ -73,14 +79,18 @@ impl Bridge {
         outcome
     }
 
-    /// It yields while it waits for the peer, but not in a snapshot, which is short.
-    async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
+    /// It yields while it waits for the peer, but not in a snapshot, which is short. Also returns the best rate of a
+    /// pass, in bytes per second.
+    async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>, u64)> {
         let site = &self.site;
         let volume = tracked.id();
         let points = self.site.point_names(peer).await?;
         let mut link = claim.yielding(site.connect(peer)).await?;
         let mut sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
         sender.flow.set_limit(record.bandwidth_limit);
+        let may_lend = sender.remote.takes_rest && site.cluster.knows_arrivals().await?;
+        let mut rate = 0;
+        let mut last_sent = u64::MAX;
         for pass in 0..=PASSES_MAX {
             let begun = monotonic();
             // The first pass sends what exists already.
@@ -90,6 +100,7 @@ impl Bridge {
             claim.yielding(sender.send_all(&mut link)).await?;
             let sent = sender.flow.sent.take();
             let took = since(begun);
+            rate = rate.max((sent as f64 / took.max(PASS_TIME_SHORT / 10).as_secs_f64()) as u64);
             self.note_move(volume, |it| (it.sent_bytes, it.error) = (it.sent_bytes + sent, None)).await?;
             let mut ours = site.snapshots(volume).await?;
             ours.retain(|it| points.is_move(&it.label.name));
@@ -100,6 +111,10 @@ impl Bridge {
             if pass > 0 && (sent <= PASS_SIZE_SMALL || took <= PASS_TIME_SHORT) {
                 break;
             }
+            // Passes that do not halve what is left would take longer than its arrival.
+            if may_lend && pass > 0 && (sent > std::mem::replace(&mut last_sent, sent) / 2 || pass == PASSES_MAX) {
+                break;
+            }
             // The switch would pause the clients for as long. It ignores a limit, so a limited pass says nothing.
             if pass == PASSES_MAX && record.bandwidth_limit == 0 && took > PAUSE_WAIT {
                 return Err(unavailable("the volume is written faster than the link carries it"));
@@ -107,25 +122,47 @@ impl Bridge {
         }
         // The tags or limits may have changed during a long copy.
         let tracked = site.tracked_by_id(volume).await?;
-        let sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
-        Ok((link, sender))
+        // Users may have taken snapshots during the last pass.
+        claim.yielding(sender.send_all(&mut link)).await?;
+        let mut sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
+        sender.remote.takes_rest = may_lend;
+        Ok((link, sender, rate))
     }
 
-    async fn switch(&self, peer: &Peer, link: &mut Link, sender: &mut Sender<'_>) -> Result<()> {
+    /// What is to arrive after the switch: the last difference, unless the pause has time for it at this `rate`.
+    async fn rest(&self, record: &Move, sender: &Sender<'_>, last: &SnapshotInfo, rate: u64) -> Result<Option<Rest>> {
+        let ours = self.site.snapshots(last.volume).await?;
+        let earlier = Vec::from_iter(ours.iter().filter(|it| it.layer != last.layer));
+        let has_all_earlier = earlier.len() == sender.remote.snapshots.len() && earlier.iter().all(|it| sender.has(it));
+        let base = earlier.last().filter(|base| Some(base.layer) == last.parent);
+        let Some(base) = base.filter(|_| has_all_earlier && sender.remote.takes_rest) else { return Ok(None) };
+        let size = changed_size(&self.site.cluster, Some(ChainOf::Layer(base.layer)), ChainOf::Layer(last.layer)).await?;
+        let size_max = (rate as f64 * PASS_TIME_SHORT.as_secs_f64()) as u64;
+        let rest = Rest { base: base.label.id.to_string(), size: last.size, bandwidth_limit: record.bandwidth_limit };
+        Ok((size >= cairn_stdx::limit!(size_max.max(LAST_SIZE_SMALL), 0)).then_some(rest))
+    }
+
+    async fn switch(&self, peer: &Peer, record: &Move, link: &mut Link, sender: &mut Sender<'_>, rate: u64) -> Result<()> {
         let site = &self.site;
         let volume = sender.tracked.id();
         let name = site.point_names(peer).await?.now("move");
         let _recall = self.attachments.recall(volume, PAUSE_WAIT).await?;
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
-        let snapshot = site.cluster.create_snapshots(&[volume], &name).await?.remove(0).label.id.to_string();
-        sender.send_all(link).await?;
+        let last = site.cluster.create_snapshots(&[volume], &name).await?.remove(0);
+        let snapshot = last.label.id.to_string();
+        let rest = self.rest(record, sender, &last, rate).await?;
+        let mut batch = Batch::new();
+        match rest {
+            Some(_) => batch = lending::lend(batch, &last),
+            None => sender.send_all(link).await?,
+        }
         let export_back = !site.store.list::<Mark>(&crate::tracked::paused_key(volume, "")).await?.is_empty()
             || dependents::of(&site.cluster, &site.info(volume).await?).await?.iter().any(Dependent::needs_stand_in);
         let tracked = &mut sender.tracked;
         let baseline = Some(site.baseline(volume).await?);
-        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline });
+        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline, rest });
         tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };
-        let mut batch = Batch::new().delete(exports::key(&peer.fingerprint, &tracked.global_id));
+        batch = batch.delete(exports::key(&peer.fingerprint, &tracked.global_id));
         if export_back {
             batch = batch.put(kept_key(volume), &Mark {});
         }
@@ -133,7 +170,7 @@ impl Bridge {
     }
 
     /// The data is freed only after the peer has confirmed that it has the volume.
-    async fn finish_move(&self, peer: &Peer, mut tracked: Tracked) -> Result<()> {
+    async fn finish_move(&self, claim: &Claim, peer: &Peer, mut tracked: Tracked) -> Result<()> {
         let store = &self.site.store;
         let volume = tracked.id();
         if store.get::<Mark>(&switched_key(volume)).await?.is_none() {
@@ -142,6 +179,8 @@ impl Bridge {
         if tracked.handover.is_some() {
             self.confirm(peer, std::slice::from_mut(&mut tracked)).await?;
         }
+        claim.yielding(self.await_return(peer, &tracked)).await?;
+        self.end_loan(volume).await?;
         match store.get::<Mark>(&kept_key(volume)).await? {
             Some(_) => self.clear(volume).await?,
             None => self.delete(&tracked).await?,
@@ -184,6 +223,7 @@ impl Bridge {
         if site.store.get::<Peer>(&peer_key(&record.fingerprint)).await?.is_some() {
             return Err(switched_already());
         }
+        self.end_loan(volume).await?;
         let mut tracked = site.tracked_by_id(volume).await?;
         // The destination has confirmed, and the data here may be freed in part.
         if tracked.handover.take().is_none() {

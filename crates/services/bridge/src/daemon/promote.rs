@@ -43,7 +43,8 @@ impl Bridge {
         for (id, volume) in waiting {
             let mut tracked = site.tracked_by_id(id).await?;
             let is_move = tracked.is_arriving_from(&peer.fingerprint);
-            let newest = site.snapshots(id).await?.pop().filter(|it| it.label.id.to_string() == volume.snapshot);
+            let wanted = volume.rest.as_ref().filter(|_| is_move).map_or(&volume.snapshot, |rest| &rest.base);
+            let newest = site.snapshots(id).await?.pop().filter(|it| it.label.id.to_string() == *wanted);
             // A request that was delayed names an older snapshot.
             let newest =
                 newest.filter(|_| is_move || tracked.is_replica_of(&peer.fingerprint)).ok_or_else(not_shared)?;
@@ -54,6 +55,10 @@ impl Bridge {
                     Box::pin(self.keep_own_writes(&tracked)).await?;
                 }
                 self.reset(&newest).await?;
+            }
+            if let Some(rest) = volume.rest.as_ref().filter(|_| is_move) {
+                locks::enter(&site.store, id).await?;
+                Box::pin(self.borrow(peer, &tracked, newest.layer, rest)).await?;
             }
             if volume.export_back && is_move {
                 let export = Export::of(&tracked, &peer.fingerprint, false);

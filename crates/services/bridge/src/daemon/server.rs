@@ -84,8 +84,8 @@ impl Bridge {
                 () = &mut revoked, if !is_home => return Err(not_a_peer()),
             };
             let is_mirror = matches!(&request, Request::Mirror(it) if matches!(it.action, Action::Link(_)));
-            let is_stream = is_mirror || matches!(request, Request::Receive { .. } | Request::Attach { .. });
-            let is_attachment = is_mirror || matches!(request, Request::Attach { .. });
+            let is_attachment = is_mirror || matches!(request, Request::Attach { .. } | Request::Borrow { .. });
+            let is_stream = is_attachment || matches!(request, Request::Receive { .. });
             let outcome = match request {
                 Request::Ping => Ok(Reply::Done),
                 Request::Machines(stop) if is_home => Box::pin(self.machines.stop(stop)).await,
@@ -151,6 +151,8 @@ impl Bridge {
             Request::Attach { global_id, read_only, resumes, shares } => {
                 self.attachments.serve(peer, &global_id, read_only, resumes, shares, link).await.map(done)
             }
+            Request::Borrow { global_id, base } => Box::pin(self.serve_loan(peer, link, &global_id, &base)).await.map(done),
+            Request::HasArrived { global_id } => self.has_arrived(peer, &global_id).await,
             Request::Machines(request) => Box::pin(self.machines.answer(peer, request)).await,
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
             _ => Err(Error::Forbidden("this cluster is a peer there, but not a member".to_owned())),

@@ -138,7 +138,7 @@ impl Bridge {
                 .ok_or_else(|| unavailable("the last recovery point was deleted"))?;
             let global_id = tracked.global_id.clone();
             let snapshot = last.id.clone();
-            tracked.handover = Some(Promotion { global_id, snapshot, export_back: false, baseline: None });
+            tracked.handover = Some(Promotion { global_id, snapshot, export_back: false, baseline: None, rest: None });
             tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
             tracked.newest = Some(last);
             tracked.schedule = schedule;

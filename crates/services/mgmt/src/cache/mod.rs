@@ -115,10 +115,14 @@ impl Cache {
     pub(crate) async fn fill_health(&self, volumes: &mut [Volume]) {
         let suspects: Vec<VolumeId> = volumes.iter().filter(|it| !is_empty(it)).map(|it| VolumeId(it.id)).collect();
         let all_healthy = self.examine(suspects).await;
-        for volume in volumes {
+        let arriving = self.handle.run(async |local: cairn_service::Local| cairn_admin::arrivals::health(&local, &[]).await);
+        let arriving = tokio::time::timeout(HEALTH_WAIT_MAX, arriving).await.ok().and_then(Result::ok);
+        for volume in &mut *volumes {
             let is_healthy = all_healthy || is_empty(volume);
             volume.health = Some(if is_healthy { VolumeHealth::Healthy } else { self.health.get(VolumeId(volume.id)) });
+            volume.health = volume.health.max(arriving.is_none().then_some(VolumeHealth::Unknown));
         }
+        cairn_admin::health::worsen(volumes, &arriving.unwrap_or_default());
     }
 
     /// The health of the cluster, with the last known health of its volumes.

@@ -203,7 +203,7 @@ async fn unprotect_backup(_: Admin, app: App, Path((name, id)): Path<(String, St
     request_body = NewRestore, responses((status = 202, body = Restoring)),
     extensions(("x-cairn" = json!(Rules::NONE
         .records("all bandwidth_limit before_ns cluster failure_domain name replicas salvage suffix tags tier")
-        .records("backups overwrite owner path path_hex to version_id")
+        .records("backups into live overwrite owner path path_hex to version_id")
         .deed("restore", "backups from target $1")))))]
 async fn restore_backups(
     Operator(caller): Operator,

@@ -1,6 +1,7 @@
 //! The handlers, one file for each area, and the router made of them.
 
 pub(crate) mod alerts;
+mod arrivals;
 mod attachments;
 mod backup_contents;
 mod backup_coverage;
@@ -102,6 +103,7 @@ fn api() -> OpenApiRouter<App> {
         images::routes,
         snapshots::routes,
         trash::routes,
+        arrivals::routes,
         damage::routes,
         space::routes,
         templates::routes,

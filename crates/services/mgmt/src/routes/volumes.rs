@@ -147,6 +147,14 @@ pub(super) fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> 
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
+/// The settings and tags of a new volume.
+pub(super) fn change_of(new: &NewVolume) -> ApiResult<VolumeChange> {
+    let project = new.project.clone().map(|name| (PROJECT_TAG.to_owned(), Some(name)));
+    let tags = new.tags.clone().into_iter().map(|(key, value)| (key, Some(value)));
+    let tags = tags.chain(new.qos()?.to_tags()).chain(project).collect();
+    Ok(VolumeChange { template: new.template.clone(), settings: new.settings()?, tags })
+}
+
 /// Puts a new volume into the scope of a limited caller, and holds that to its plan.
 pub(super) async fn admit_new(core: &Core, scope: &Scope, mut change: VolumeChange) -> ApiResult<VolumeChange> {
     if !scope.is_limited() {
@@ -217,12 +225,7 @@ async fn create_volume(
     Json(new): Json<NewVolume>,
 ) -> ApiResult<(StatusCode, Json<Volume>)> {
     let scope = caller.scope.clone();
-    let settings = new.settings()?;
-    let qos = new.qos()?;
-    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).chain(qos.to_tags()).collect();
-    let mut change = VolumeChange { template: new.template, settings, tags };
-    change.tags.extend(new.project.map(|name| (PROJECT_TAG.to_owned(), Some(name))));
-    let change = admit_new(&app, &scope, change).await?;
+    let change = admit_new(&app, &scope, change_of(&new)?).await?;
     scope.check_name(&new.name)?;
     let name = Some(new.name);
     let size = new.size;

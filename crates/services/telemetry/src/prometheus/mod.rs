@@ -253,6 +253,8 @@ impl Page<'_> {
         let compressed = self.allocatable.map(|it| it.compressed);
         single("compressed_before_bytes", compressed.map(|it| it.before), "Data in compressed layers, as written.");
         single("compressed_after_bytes", compressed.map(|it| it.after), "Data in compressed layers, as stored.");
+        single("arrivals", self.allocatable.map(|it| it.arrivals), "Volumes and snapshots that still need a source.");
+        single("arriving_bytes", self.allocatable.map(|it| it.arriving_size), "Data that has yet to arrive.");
     }
 
     fn cluster_and_hosts(&self, out: &mut Families) {

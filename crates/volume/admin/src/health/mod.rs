@@ -12,7 +12,7 @@ pub use survey::Survey;
 pub use verdict::{NextStep, Verdict, VolumeAtRisk};
 
 use crate::volumes::{self, Volume};
-use crate::{Local, Result, cluster};
+use crate::{Local, Result, arrivals, cluster};
 use cairn_macros::boxed;
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::ClusterStat;
@@ -29,10 +29,14 @@ pub enum VolumeHealth {
     Healthy,
     /// Not all chunks could be examined in time.
     Unknown,
+    /// A part is still at its source, and is read from there. See `cairn arrival list`.
+    Arriving,
     /// Some replicas or shards are missing or unreachable, or share a failure domain. I/O continues.
     Degraded,
     /// Some chunks have fewer reachable replicas than the minimum. Their writes wait.
     Blocked,
+    /// A part is still at a source that fails or was given up. Its reads wait or fail. See `cairn arrival list`.
+    Stranded,
     /// Some data is unreachable. Its reads and writes wait.
     Offline,
     /// It has lost data, or a snapshot that it reads has. See `cairn damage list`.
@@ -45,8 +49,10 @@ impl VolumeHealth {
         match self {
             Self::Healthy => "healthy",
             Self::Unknown => "unknown",
+            Self::Arriving => "arriving",
             Self::Degraded => "degraded",
             Self::Blocked => "blocked",
+            Self::Stranded => "stranded",
             Self::Offline => "offline",
             Self::Damaged => "damaged",
         }
@@ -94,9 +100,18 @@ pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Res
     let is_suspect = |volume: &Volume| !is_flawless(&stat) && !is_empty(volume);
     let suspects = volumes.iter().filter(|volume| is_suspect(volume)).map(|volume| VolumeId(volume.id)).collect();
     let found = survey(local, &stat, suspects, limit).await;
-    for volume in volumes {
+    for volume in &mut *volumes {
         let default = if is_suspect(volume) { VolumeHealth::Unknown } else { VolumeHealth::Healthy };
         volume.health = Some(found.get(&volume.id).copied().unwrap_or(default));
     }
+    let ids = Vec::from_iter(volumes.iter().map(|volume| VolumeId(volume.id)));
+    worsen(volumes, &arrivals::health(local, &ids).await?);
     Ok(())
+}
+
+/// Gives each volume the health in `other`, if that is worse than its own.
+pub fn worsen(volumes: &mut [Volume], other: &BTreeMap<VolumeId, VolumeHealth>) {
+    for volume in volumes {
+        volume.health = volume.health.max(other.get(&VolumeId(volume.id)).copied());
+    }
 }

@@ -124,6 +124,11 @@ impl<'a> Survey<'a> {
     }
 
     async fn add_layer(&self, census: &mut Census, layer: &LayerInfo, replicas: Option<u8>) -> Result<()> {
+        if layer.state.cursor().is_some() {
+            let route = self.cluster.ask(ask::arrivals::Route { layer: layer.layer }).await?;
+            let is_stranded = route.is_some_and(|route| route.server.is_none());
+            census.health = census.health.max(if is_stranded { VolumeHealth::Stranded } else { VolumeHealth::Arriving });
+        }
         let replicas = layer.sealed.map(|sealed| sealed.form.encoding.redundancy().replicas()).or(replicas);
         let unhealthy_before = census.unhealthy;
         self.add_chunks(census, layer.data, replicas).await?;

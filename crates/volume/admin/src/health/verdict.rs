@@ -62,7 +62,10 @@ impl Verdict {
                 (format!("Data is lost in {name}"), step("See what is lost", "cairn damage list"))
             }
             Some((name, _)) => (format!("Data of {name} cannot be read"), next_step(stat, state)),
-            None => (reason(stat, state), next_step(stat, state)),
+            None => match at_risk.first().filter(|it| state == "degraded" && it.1 == VolumeHealth::Stranded) {
+                Some((name, _)) => (format!("A part of {name} has not arrived"), step("See why", "cairn arrival list")),
+                None => (reason(stat, state), next_step(stat, state)),
+            },
         };
         Self {
             state,

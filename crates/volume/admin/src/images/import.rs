@@ -5,12 +5,13 @@ use super::input::{FileSource, Input, Kind, Stream, VolumeSource};
 use super::leftovers::Transfer;
 use super::writers::Unwritten;
 use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
+use crate::arrivals::{self, Place};
 use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, plans, volumes};
 use cairn_image::qcow2::{Header, Reader, Source, check_nothing_follows};
 use cairn_image::{Format, TABLE_SIZE, check_whole, detect};
 use cairn_macros::boxed;
-use cairn_types::{BLOCK_SIZE_U64, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
 use cairn_wire::mds::projects::PROJECT_TAG;
@@ -18,6 +19,8 @@ use std::io::ErrorKind;
 
 /// The first size of a volume for a stream of unknown size.
 const STREAM_SIZE_INITIAL: u64 = 16 << 20;
+/// How long the first read of an NBD export may take.
+const START_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 /// The largest volume that can have snapshots, and so the largest that can be exported again.
 const DISK_SIZE_MAX: u64 = cairn_image::qcow2::DISK_SIZE_MAX;
 
@@ -112,12 +115,41 @@ async fn run(
         let (volume, deferred) = importer.create(importer.transfer.volume_name(), disk_size).await?;
         let disk_size = unless_stopped(stop, Box::pin(importer.fill(volume, format, input))).await?;
         unwritten.map(Unwritten::end).transpose()?;
-        importer.transfer.check_running().await?;
-        if deferred != VolumeChange::default() {
-            volumes::set(&local.cluster, volume, deferred).await?;
-        }
-        volumes::rename(&local.cluster, volume, request.name.clone()).await?;
+        importer.reveal(volume, deferred).await?;
         Ok(Imported { volume, format, disk_size })
+    };
+    let outcome = steps.await;
+    importer.transfer.end().await;
+    outcome
+}
+
+/// Creates a volume that is usable at once, and arrives from an NBD export. Also returns its arriving layer.
+#[boxed]
+pub async fn import_export(
+    local: &Local,
+    request: &Import,
+    uri: &str,
+    bandwidth_limit: u64,
+) -> Result<(Imported, LayerId)> {
+    if request.format == Some(Format::Qcow2) {
+        return Err(Error::Invalid("an NBD export is raw; let qemu-nbd read the qcow2 image".to_owned()).into());
+    }
+    arrivals::check_limit(bandwidth_limit)?;
+    check_new_name(local, &request.name).await?;
+    arrivals::check_level(&local.cluster).await?;
+    let (origin, disk_size) = arrivals::nbd::probe(uri).await?;
+    if !(1..=DISK_SIZE_MAX).contains(&disk_size) {
+        return Err(Error::Refused(format!("{uri} has {disk_size} bytes, and a disk has 1 to 1 PiB")).into());
+    }
+    let importer = Importer { local, request, on_progress: &|_| (), transfer: Transfer::begin(local, None).await? };
+    let steps = async {
+        let (volume, deferred) = importer.create(importer.transfer.volume_name(), Some(disk_size)).await?;
+        let size = disk_size.next_multiple_of(BLOCK_SIZE_U64);
+        let layer = local.cluster.begin_arrival(volume, Place::Root, size, origin.plan(bandwidth_limit)).await?;
+        arrivals::wait_until_served(&local.cluster, layer).await?;
+        importer.check_start(volume, disk_size).await?;
+        importer.reveal(volume, deferred).await?;
+        Ok((Imported { volume, format: Format::Raw, disk_size }, layer))
     };
     let outcome = steps.await;
     importer.transfer.end().await;
@@ -138,15 +170,19 @@ pub async fn check_import(local: &Local, request: &Import, mut input: Input) -> 
     outcome
 }
 
+async fn check_new_name(local: &Local, name: &str) -> Result<()> {
+    check_name(name).map_err(Error::from)?;
+    volumes::check_not_reserved(Some(name))?;
+    match local.cluster.volume(name).await {
+        Ok(_) => Err(Error::from(MdsError::Exists(format!("volume `{name}`"))).into()),
+        Err(error) if error.is_not_found() => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Checks the name and the header. Returns the format, and the size of the disk if it is known.
 async fn inspect(local: &Local, request: &Import, input: &mut Input) -> Result<(Format, Option<u64>)> {
-    check_name(&request.name).map_err(Error::from)?;
-    volumes::check_not_reserved(Some(&request.name))?;
-    match local.cluster.volume(&request.name).await {
-        Ok(_) => return Err(Error::from(MdsError::Exists(format!("volume `{}`", request.name))).into()),
-        Err(error) if error.is_not_found() => {}
-        Err(error) => return Err(error.into()),
-    }
+    check_new_name(local, &request.name).await?;
     let head = input.head().await?;
     let format = detect(&head, request.format.or(request.named_format.filter(|named| *named == Format::Qcow2)))?;
     if request.format.is_none() && request.named_format.is_some_and(|named| named != format) {
@@ -211,6 +247,30 @@ impl Importer<'_> {
             deferred.tags.extend(crate::qos::lift_limits(cluster, volume).await?.to_tags());
         }
         Ok((volume, deferred))
+    }
+
+    /// Gives the volume its tags, its limits and its name.
+    async fn reveal(&self, volume: VolumeId, deferred: VolumeChange) -> Result<()> {
+        let cluster = &self.local.cluster;
+        self.transfer.check_running().await?;
+        if deferred != VolumeChange::default() {
+            volumes::set(cluster, volume, deferred).await?;
+        }
+        Ok(volumes::rename(cluster, volume, self.request.name.clone()).await?)
+    }
+
+    /// Refuses an export that serves the file of an image in place of its disk, or a part of a disk.
+    async fn check_start(&self, volume: VolumeId, size: u64) -> Result<()> {
+        let source = VolumeSource { volume: volumes::open(self.local, volume, true).await?, size };
+        let start = self.local.cluster.within(START_TIME_MAX, source.read(0, TABLE_SIZE.min(size as usize))).await;
+        // It was opened read-only, so a failed close loses nothing.
+        let _ = source.volume.close().await;
+        let start = start.ok_or_else(|| Error::Refused("the export does not answer a read".to_owned()))??;
+        if detect(&start, self.request.format)? == Format::Qcow2 {
+            let text = "the export is the file of a qcow2 image; serve it with `qemu-nbd --format qcow2`, or choose raw";
+            return Err(Error::Invalid(text.to_owned()).into());
+        }
+        self.request.check_whole(&start, size)
     }
 
     /// Returns the size of the disk.

@@ -16,7 +16,7 @@ mod writers;
 pub use cairn_image::Format;
 pub use error::{ImageTransferError, Result};
 pub use export::{Plan, Snapshot, Subject, export};
-pub use import::{Import, Imported, check_import, import};
+pub use import::{Import, Imported, check_import, import, import_export};
 pub use input::Input;
 pub use leftovers::sweep;
 pub use output::Output;

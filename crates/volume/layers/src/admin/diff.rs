@@ -8,7 +8,7 @@ use cairn_env::block::Extent;
 use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, Duration};
 use cairn_wire::mds::MdsError;
-use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerState};
+use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo};
 use std::rc::Rc;
 
 /// How often one window starts over because a job changed the chains.
@@ -39,11 +39,17 @@ impl Diff {
         Ok(diff)
     }
 
+    /// Leaves out all but these bytes, which are whole blocks.
+    #[must_use]
+    pub fn within(self, bytes: std::ops::Range<u64>) -> Self {
+        Self { rest: bytes.start / BLOCK_SIZE_U64..self.rest.end.min(bytes.end / BLOCK_SIZE_U64), ..self }
+    }
+
     async fn chain(&self, of: ChainOf) -> Result<Chain, Error> {
         let chain = self.cluster.chain(of).await?;
         match (of, &chain.layers[0]) {
             (ChainOf::Layer(_), top) if top.snapshot.is_none() => Err(MdsError::NotFound("the snapshot".into()).into()),
-            (ChainOf::Layer(_), top) if top.state != LayerState::Frozen => {
+            (ChainOf::Layer(_), top) if !top.state.is_fixed() => {
                 Err(MdsError::Refused("the snapshot is still being created; try again".into()).into())
             }
             _ => Ok(chain),

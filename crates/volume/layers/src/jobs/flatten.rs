@@ -38,6 +38,7 @@ pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress:
             }
             LayerState::Frozen => flatten(cluster, job, &chain, origin - 1, progress).await,
             LayerState::Closing | LayerState::Receiving => cluster.settle(volume).await,
+            LayerState::Arriving { .. } => Err(Error::Failed("the volume is still arriving".to_owned())),
         };
         match step {
             Ok(()) | Err(Error::Stale | Error::Mds(MdsError::Refused(_))) => backoff.pause(cluster).await,

@@ -43,6 +43,10 @@ pub(super) async fn run(
         let Some(child) = children.first().filter(|child| is_only && child.state != LayerState::Receiving) else {
             return Ok(());
         };
+        if child.state.cursor().is_some() {
+            // It is queued again when the child has arrived.
+            return Ok(());
+        }
         if chain.layers[0].sealed.or(child.sealed).is_some() {
             // The sealing job merges these.
             return Ok(());

@@ -3,6 +3,7 @@
 
 use super::ShardReader;
 use super::cache::Cache;
+use super::missing::Missing;
 use super::sealed::Sealed;
 use crate::blocks::{self, BlockSet, Blocks, Footprint, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::cluster::{Backoff, callback};
@@ -11,6 +12,7 @@ use crate::{Cluster, Error};
 use cairn_client::{FrozenRead, FrozenReply};
 use cairn_env::Buf;
 use cairn_env::block::BlockError;
+use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, Epoch};
 use cairn_wire::mds::ChunkEntry;
 use cairn_wire::mds::ask;
@@ -52,6 +54,8 @@ pub(crate) struct FrozenLayer {
     whiteouts: Cache<WhiteoutPage>,
     /// Present when the data volume holds an index in place of the blocks.
     sealed: Option<Sealed>,
+    /// Present while the layer arrives.
+    missing: Option<Box<Missing>>,
 }
 
 impl FrozenLayer {
@@ -60,6 +64,7 @@ impl FrozenLayer {
             sealed: info.sealed.map(|sealed| {
                 Sealed::new(ShardReader::new(cluster, info.data, sealed, chunk_size, cancel), sealed.blocks)
             }),
+            missing: Missing::of(cluster, &info, cancel).map(Box::new),
             cluster: cluster.clone(),
             info,
             chunk_blocks: chunk_size / BLOCK_SIZE_U64,
@@ -69,6 +74,16 @@ impl FrozenLayer {
             whiteout_index: Cache::new(1),
             whiteouts: Cache::new(WHITEOUT_BYTES_MAX),
         }
+    }
+
+    /// The same without what has not arrived, for counting space.
+    pub(crate) fn stored_only(self) -> Self {
+        Self { missing: None, ..self }
+    }
+
+    fn missing_in(&self, blocks: &Blocks) -> Option<(&Missing, Blocks)> {
+        let missing = self.missing.as_deref()?;
+        Some((missing, missing.within(blocks)?))
     }
 
     /// True when what is cached here also holds for `other`. A finished job changes the id or the parent.
@@ -132,7 +147,7 @@ impl FrozenLayer {
         // may, but the footprint of a head that was not released is an estimate in any case.
         let is_abandoned = self.info.state == LayerState::Head && !self.info.held && !self.info.clean;
         let is_estimate = is_abandoned && (extents || blocks.start >= WHITEOUT_BLOCK);
-        let epoch = Epoch(self.info.epoch.0 + u64::from(self.info.state == LayerState::Frozen || is_estimate));
+        let epoch = Epoch(self.info.epoch.0 + u64::from(self.info.state.is_fixed() || is_estimate));
         let mut backoff = Backoff::up_to(RETRY_MAX);
         let mut page = self.page(index).await?;
         loop {
@@ -167,10 +182,22 @@ impl FrozenLayer {
 
     /// The stored blocks of a run within one aligned piece.
     pub(crate) async fn read(&self, blocks: Blocks) -> Result<Buf, Error> {
-        match &self.sealed {
-            Some(sealed) => Box::pin(sealed.read(self, blocks, self.cluster.backend().workers())).await,
-            None => self.read_replicated(blocks).await,
+        match (&self.sealed, self.missing_in(&blocks)) {
+            (Some(sealed), _) => Box::pin(sealed.read(self, blocks, self.cluster.backend().workers())).await,
+            (None, Some((missing, part))) => Box::pin(self.read_arriving(blocks, missing, part)).await,
+            (None, None) => self.read_replicated(blocks).await,
         }
+    }
+
+    /// Reads a run of which `part` is missing.
+    async fn read_arriving(&self, blocks: Blocks, missing: &Missing, part: Blocks) -> Result<Buf, Error> {
+        let fetched = missing.read(part.clone()).await?;
+        if part == blocks {
+            return Ok(fetched);
+        }
+        let arrived = blocks.start..part.start;
+        let stored = if arrived.is_empty() { Buf::default() } else { self.read_replicated(arrived).await? };
+        Ok(blocks::concat(&[stored, fetched, blocks::zeros(&(part.end..blocks.end))]).freeze())
     }
 
     /// The blocks of the data volume.
@@ -243,7 +270,8 @@ impl FrozenLayer {
             let pages = self.whiteout_pages().await?;
             whiteout = pages.overlapping(&wanted).next().map(|run| (run.start - WHITEOUT_BLOCK) * WINDOW);
         }
-        let first = stored.into_iter().chain(whiteout).min();
+        let missing = self.missing_in(&blocks).map(|(_, part)| part.start);
+        let first = stored.into_iter().chain(whiteout).chain(missing).min();
         Ok(first.map(|first| first.max(blocks.start)).filter(|first| *first < blocks.end))
     }
 
@@ -295,7 +323,10 @@ impl FrozenLayer {
                 None => self.mapped(blocks.clone()).await,
             }
         };
-        let (data, page) = futures::try_join!(stored, self.whiteouts(blocks.start))?;
+        let (mut data, page) = futures::try_join!(stored, self.whiteouts(blocks.start))?;
+        if let Some((missing, part)) = self.missing_in(&blocks).filter(|_| !planted!("missing_blocks_are_holes")) {
+            data.extend(Box::pin(missing.touched(part)).await?);
+        }
         Ok(Footprint { data, whiteouts: page.covered(blocks) })
     }
 }

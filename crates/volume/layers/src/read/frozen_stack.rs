@@ -64,7 +64,7 @@ impl FrozenStack {
 
     /// False when a writer may have left blocks on only some replicas of a layer, or may still add some.
     pub(super) fn is_settled(&self) -> bool {
-        self.layers.iter().all(|layer| layer.info.clean && !layer.info.held)
+        self.layers().all(|layer| layer.info.clean && !layer.info.held && layer.info.state.cursor().is_none())
     }
 
     /// Reads a run within one aligned piece.

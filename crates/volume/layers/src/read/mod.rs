@@ -3,6 +3,7 @@
 mod cache;
 mod frozen_layer;
 mod frozen_stack;
+mod missing;
 mod sealed;
 mod shards;
 mod view;

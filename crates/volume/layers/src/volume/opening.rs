@@ -225,7 +225,7 @@ impl Shared {
             self.finish(if open.is_empty() { BlockError::Other(deleted.to_string()) } else { BlockError::Fenced });
             return Err(if open.is_empty() { deleted.into() } else { BlockError::Fenced.into() });
         };
-        if open.is_empty() && chain.layers[0].state != LayerState::Frozen {
+        if open.is_empty() && !chain.layers[0].state.is_fixed() {
             return Err(MdsError::Refused("the snapshot is still being created; try again".into()).into());
         }
         if chain.layers.get(1).is_none_or(|below| below.state != LayerState::Closing) {

@@ -3,7 +3,7 @@
 use crate::continuity::Baseline;
 use crate::recovery::{LastTest, Schedule, Scope, Succession, Switched};
 use crate::site::unavailable;
-pub use cairn_records::recovery::{Label, Promotion};
+pub use cairn_records::recovery::{Label, Promotion, Rest};
 use cairn_records::users::Role;
 use cairn_service::operation::{Error, Result, Split};
 use cairn_types::GlobalId;
@@ -99,6 +99,9 @@ pub struct VolumeState {
     /// In the reply to `Prepare`: after a planned failover, the caller's rule would select no new volume there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_rule: bool,
+    /// In the reply to `Prepare`: a move may switch before its last difference is copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_rest: bool,
 }
 
 /// Where a name leads in one cluster.
@@ -225,6 +228,16 @@ pub enum Request {
     Order(Order),
     /// About HA groups, whose types lie above this crate.
     Machines(serde_json::Value),
+    /// Answered with the size of a volume that has moved to the caller. The link then carries [`Fetch`]es of its last
+    /// snapshot, as a difference to `base`.
+    Borrow {
+        global_id: String,
+        base: String,
+    },
+    /// Answered with `Done` when a volume that has moved from the caller needs it no more, and else with its cursor.
+    HasArrived {
+        global_id: String,
+    },
 }
 
 /// Work that must not overlap with the bridge's own.
@@ -238,6 +251,16 @@ pub enum Order {
     Failback(crate::recovery::Failback),
     CancelMove { volume: u64 },
     ForceMirrors { volumes: Vec<u64> },
+}
+
+/// A question about the bytes from the first offset to the second. Answers come in the order of the questions.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fetch {
+    /// Answered with `Done` and the bytes as they are stored.
+    Read(u64, u64),
+    /// Answered with [`Reply::Extents`].
+    Extents(u64, u64),
 }
 
 /// A part of a snapshot.
@@ -277,6 +300,10 @@ pub enum Reply {
     },
     /// By HA group, why it would not start in the answering cluster.
     Obstacles(BTreeMap<String, String>),
+    /// Where a snapshot differs from its base: offset, length, and whether that holds data.
+    Extents(Vec<(u64, u64, bool)>),
+    /// The bytes that were asked for cannot be read.
+    Damaged(String),
 }
 
 /// The content of a reply of the expected kind.

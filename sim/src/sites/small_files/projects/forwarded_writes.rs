@@ -21,7 +21,7 @@ use std::rc::Rc;
 const REQUEST_ID: u64 = u64::MAX / 2;
 
 pub(super) async fn run(shared: Rc<Shared>, client: LocalClient, config: ClientConfig) {
-    let links = Links::listen_with_rights(&client, &config, 1, Ipv4Addr::UNSPECIFIED.into()).await;
+    let links = Links::listen_with_rights(&client, 1, Ipv4Addr::UNSPECIFIED.into()).await;
     let links = links.expect("a simulated host has an address");
     let directory = shared.workspace.directories()[0];
     links.on_event(move |event| {

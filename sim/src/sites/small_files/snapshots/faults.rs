@@ -42,7 +42,7 @@ impl Sites {
             0..4 => self.kill_for(index, length / 4),
             4..10 => {
                 truth.disturb(index..index + 1, length);
-                let own = self.processes[index].machine.nodes.to_vec();
+                let own = self.processes[index].machine.nodes.clone();
                 let [mds, cs] = self.servers[0].nodes;
                 let others = (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();
                 match kind {

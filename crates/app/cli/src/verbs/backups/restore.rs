@@ -93,6 +93,12 @@ pub struct RestoreArgs {
     /// The project that the volumes join. Default: the one that each was in, if that still exists.
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
+    /// Makes each volume usable at once. Its data then arrives in the background; see `cairn arrival`.
+    #[arg(long, conflicts_with = "salvage")]
+    live: bool,
+    /// Makes the backup a snapshot of this volume, to which it can be rolled back. The volume stays as it is.
+    #[arg(long, value_name = "VOLUME[@SNAPSHOT]", conflicts_with_all = ["all", "name", "suffix", "salvage"])]
+    into: Option<String>,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -120,6 +126,8 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         owner: args.owner.clone(),
         overwrite: args.overwrite,
         project: args.project.clone(),
+        live: args.live,
+        into: args.into.clone(),
     };
     let mut is_connected = false;
     let outcome = context.with_local(async |local| {

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::{coded, usage};
 use crate::quote::escape;
 use crate::report::Report;
-use crate::verbs::{nbd::stop_signal, placement};
+use crate::verbs::{arrival, nbd::stop_signal, placement};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::Code;
 use cairn_admin::images::{self, Format, Import, Input, Output, Progress, Snapshot, Subject};
@@ -48,7 +48,7 @@ impl From<FormatArg> for Format {
 /// The arguments of `volume import`.
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// The image: a file, a block device, or - for standard input.
+    /// The image: a file, a block device, - for standard input, or a read-only export such as nbd://HOST/NAME.
     file: PathBuf,
     /// Name of the new volume.
     name: String,
@@ -64,6 +64,12 @@ pub struct ImportArgs {
     /// Prints the progress every second, also when standard error is not a terminal.
     #[arg(long)]
     progress: bool,
+    /// For an NBD export: returns only when all has arrived. The volume is usable meanwhile.
+    #[arg(long)]
+    wait: bool,
+    /// For an NBD export: most bytes per second of the copy, such as 100M.
+    #[arg(long, value_name = "SIZE", value_parser = crate::units::rate)]
+    copy_limit: Option<u64>,
     /// Encrypts the volume with this key, or with `none` does not. Default: the key of the root directory.
     #[arg(long, value_name = "KEY")]
     encrypt: Option<String>,
@@ -117,7 +123,44 @@ impl OutputArgs {
     }
 }
 
+impl ImportArgs {
+    fn request(&self) -> Result<Import> {
+        Ok(Import {
+            name: self.name.clone(),
+            format: self.format.map(Format::from),
+            named_format: Import::format_of_name(&self.file),
+            is_forced: self.force,
+            key: self.encrypt.clone(),
+            change: self.settings.change()?,
+        })
+    }
+}
+
+fn import_export(context: &Context, args: &ImportArgs, uri: &str) -> Result<Report> {
+    if args.input_size.is_some() {
+        return Err(usage("--input-size is for a file or a pipe; an NBD export states its size"));
+    }
+    let request = args.request()?;
+    context.with_local(async |local| {
+        let (imported, layer) = images::import_export(local, &request, uri, args.copy_limit.unwrap_or(0)).await?;
+        imported.note().iter().for_each(|note| eprintln!("note: {note}"));
+        placement::warn_if_unmet(&local.client, InodeId(imported.volume.0)).await;
+        let name = cairn_types::text::shell_quote(&args.name);
+        eprintln!("the volume is usable; keep {} running until `cairn arrival wait {name}` ends", escape(uri));
+        if args.wait {
+            arrival::wait(local, layer, args.progress).await?;
+            eprintln!("all has arrived");
+        }
+        show::one(local, imported.volume, None).await
+    })
+}
+
 pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
+    match args.file.to_str().filter(|text| cairn_admin::arrivals::nbd::is_uri(text)) {
+        Some(uri) => return import_export(context, args, uri),
+        None if args.copy_limit.is_some() => return Err(usage("--copy-limit is for an NBD export")),
+        None => {}
+    }
     let file: File = if is_standard(&args.file) {
         if std::io::stdin().is_terminal() {
             return Err(usage("redirect an image to standard input"));
@@ -127,14 +170,7 @@ pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
         File::open(&args.file).with_context(|| format!("open {}", shown(&args.file)))?
     };
     let input = Input::of_file(file, args.input_size).with_context(|| format!("read {}", shown(&args.file)))?;
-    let request = Import {
-        name: args.name.clone(),
-        format: args.format.map(Format::from),
-        named_format: Import::format_of_name(&args.file),
-        is_forced: args.force,
-        key: args.encrypt.clone(),
-        change: args.settings.change()?,
-    };
+    let request = args.request()?;
     context.with_local(async |local| {
         let meter = Meter::new(args.progress);
         let imported = images::import(local, &request, input, &|it| meter.show(it), stopped()).await;

@@ -89,10 +89,20 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
             snapshots.iter().map(|(name, it)| json!({"name": name, "space": usage_json(it.as_ref())})).collect();
         json["dependents"] = dependents.iter().map(|it| dependent_json(it, info.holder.is_some())).collect();
     }
+    let mut arriving = Vec::new();
+    // A limited host does not get the list.
+    if !local.client.trust().is_limited() {
+        let all = cluster.arrivals().await?;
+        arriving.extend(all.iter().filter(|it| it.readers.contains(&volume)).map(cairn_admin::arrivals::Arrival::from));
+    }
+    if count_space.is_some() && !arriving.is_empty() {
+        json["arrivals"] = serde_json::to_value(&arriving)?;
+    }
     let is_locked = locks::is_locked(cluster, volume).await?;
     let forwarder = if is_locked { locks::forwarders(cluster).await?.get(&volume).copied() } else { None };
     Ok(Report::new(json, move |_| {
         print_settings(cluster_id, &info, details, used, usage, compressed);
+        arriving.iter().for_each(|it| row("arriving", &crate::verbs::arrival::describe(it)));
         print_use(&info, is_locked, forwarder, &dependents);
         print_snapshots(snapshots);
     }))

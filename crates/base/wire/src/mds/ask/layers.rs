@@ -56,6 +56,34 @@ requests! {
     LongChains -> Vec<LongChain> { MdsReply::Layer(LayerReply::LongChains(chains)) => chains }
 }
 
+pub mod arrivals {
+    use super::{LayerId, LayerInfo, LayerReply, LayerRequest, Marker, MdsReply, MdsRequest, VolumeId};
+    use crate::mds::arrivals::{self, ArrivalInfo, ArrivalRequest, Plan, Progress, Server};
+    use cairn_types::Epoch;
+
+    fn wrap(request: ArrivalRequest) -> MdsRequest {
+        MdsRequest::Layer(LayerRequest::Arrival(request))
+    }
+
+    requests! {
+        ArrivalRequest => wrap;
+        Begin {
+            volume: VolumeId, base: Option<LayerId>, size: u64, marker: Marker, snapshot: Option<String>, plan: Plan
+        } -> LayerInfo {
+            MdsReply::Layer(LayerReply::Layers(mut made)) if !made.is_empty() => made.swap_remove(0)
+        }
+        List { after: LayerId } -> Vec<ArrivalInfo> { MdsReply::Layer(LayerReply::Arrivals(page)) => page }
+        Route { layer: LayerId } -> Option<arrivals::Route> { MdsReply::Layer(LayerReply::Route(route)) => route }
+        Claim { layer: LayerId, plan: Plan } -> () { MdsReply::Done => () }
+        Report {
+            layer: LayerId, epoch: Epoch, cursor: u64, server: Option<Server>, progress: Progress, error: Option<String>
+        } -> () { MdsReply::Done => () }
+        Release { layer: LayerId, error: Option<String> } -> () { MdsReply::Done => () }
+        Finish { layer: LayerId, epoch: Epoch } -> () { MdsReply::Done => () }
+        Direct { layer: LayerId, plan: Plan } -> () { MdsReply::Done => () }
+    }
+}
+
 pub mod files {
     use super::{LayerReply, LayerRequest, MdsReply, MdsRequest, VolumeId};
     use crate::mds::Attr;

@@ -82,7 +82,7 @@ impl Tree {
             self.nodes[parent].children.push(node);
         }
         let listed_up_to = (info.state != LayerState::Head).then_some(LayerId(0));
-        let layer = FrozenLayer::new(&self.cluster, info, self.chunk_size, &Cancel::default());
+        let layer = FrozenLayer::new(&self.cluster, info, self.chunk_size, &Cancel::default()).stored_only();
         self.nodes.push(Node { layer, parent, children: Vec::new(), listed_up_to });
     }
 

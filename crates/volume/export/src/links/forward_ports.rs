@@ -1,4 +1,4 @@
-//! The TCP ports on which gateways, mounts and NFS servers listen for each other.
+//! The TCP ports on which gateways, mounts, NFS servers and fillers listen for other clients.
 
 use cairn_client::LocalClient;
 use cairn_wire::mds::ask;

@@ -1,7 +1,10 @@
-//! Links between gateways, authenticated as all links of the cluster are.
+//! Links between clients, authenticated as all links of the cluster are.
 
-use crate::forward_ports::{self, ForwardPorts};
-use crate::rights::PeerRights;
+mod forward_ports;
+mod rights;
+
+pub use forward_ports::ForwardPorts;
+
 use cairn_client::{ClientConfig, LocalClient};
 use cairn_env::Buf;
 use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
@@ -9,10 +12,11 @@ use cairn_types::{ClientId, ClusterId, NodeId, VolumeId};
 use cairn_wire::mds::projects::Right;
 use cairn_wire::pass::HostKey;
 use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
+use rights::PeerRights;
 use serde::Serialize;
 use std::cell::Cell;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::rc::Rc;
 
 /// Collects events, so that they are handled outside the reactor's step. An `Up` has the limited key of its peer.
@@ -51,56 +55,56 @@ impl Links {
     /// Listens on `addr`. Fails if that cannot be bound.
     pub fn listen(config: &ClientConfig, cluster: ClusterId, gateway: u64, addr: SocketAddr) -> io::Result<Self> {
         let listener = forward_ports::bind(addr)?;
-        Self::start(config, cluster, gateway, listener.local_addr()?, vec![listener], None)
+        let key = config.key.clone();
+        let cluster_name = config.cluster_name.clone();
+        let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };
+        Self::start(identity, listener.local_addr()?, vec![listener], None)
+    }
+
+    /// Only connects, to hosts with full access.
+    pub(crate) fn without_listener(client: &LocalClient) -> io::Result<Self> {
+        Self::start(client.identity(), (Ipv4Addr::UNSPECIFIED, 0).into(), Vec::new(), None)
     }
 
     /// Listens on one of the [`ForwardPorts`] of `ip`. Fails if none can be bound.
     pub async fn listen_in_range(
         client: &LocalClient,
-        config: &ClientConfig,
         gateway: u64,
         ip: IpAddr,
     ) -> io::Result<Self> {
-        Self::bind_in_range(client, config, gateway, ip, None).await
+        Self::bind_in_range(client, gateway, ip, None).await
     }
 
     /// As [`Links::listen_in_range`], but it has links with limited hosts too. The caller must check [`Links::right`]
     /// before it serves a request, and before it sends one.
     pub async fn listen_with_rights(
         client: &LocalClient,
-        config: &ClientConfig,
         gateway: u64,
         ip: IpAddr,
     ) -> io::Result<Self> {
-        Self::bind_in_range(client, config, gateway, ip, Some(client.clone())).await
+        Self::bind_in_range(client, gateway, ip, Some(client.clone())).await
     }
 
     async fn bind_in_range(
         client: &LocalClient,
-        config: &ClientConfig,
         gateway: u64,
         ip: IpAddr,
         rights_from: Option<LocalClient>,
     ) -> io::Result<Self> {
-        let cluster = client.cluster().ok_or(io::ErrorKind::NotConnected)?;
+        let identity = Identity { node: node_of(gateway), ..client.identity() };
         if let Some(host) = cairn_env_real::simulated::host() {
-            return Self::start(config, cluster, gateway, host.next_address(), Vec::new(), rights_from);
+            return Self::start(identity, host.next_address(), Vec::new(), rights_from);
         }
         let listener = ForwardPorts::of(client).await?.bind(ip)?;
-        Self::start(config, cluster, gateway, listener.local_addr()?, vec![listener], rights_from)
+        Self::start(identity, listener.local_addr()?, vec![listener], rights_from)
     }
 
     fn start(
-        config: &ClientConfig,
-        cluster: ClusterId,
-        gateway: u64,
+        identity: Identity,
         addr: SocketAddr,
         listen: Vec<TcpListener>,
         rights_from: Option<LocalClient>,
     ) -> io::Result<Self> {
-        let key = config.key.clone();
-        let cluster_name = config.cluster_name.clone();
-        let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };
         let options = ReactorOptions { checks_rights: rights_from.is_some(), ..ReactorOptions::default() };
         let config = ReactorConfig { identity, listen, disks: Vec::new(), options };
         Ok(Self {
@@ -136,6 +140,7 @@ impl Links {
         self.rights.known(link, volume)
     }
 
+    /// The key of the peer, if that is a limited host.
     pub fn limited_key(&self, link: LinkId) -> Option<HostKey> {
         self.rights.limited_key(link)
     }
@@ -152,6 +157,7 @@ impl Links {
         link
     }
 
+    /// Sends a message of `cairn-forward`, or of the mounts.
     pub fn send(&self, link: LinkId, id: u64, message: &impl Serialize, payload: Buf) {
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
         self.effect(NetEffect::Send {
@@ -163,6 +169,7 @@ impl Links {
         });
     }
 
+    /// Closes one link.
     pub fn close(&self, link: LinkId) {
         self.rights.remove(link);
         self.effect(NetEffect::Close { link });
