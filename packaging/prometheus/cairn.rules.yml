@@ -424,6 +424,12 @@ groups:
         annotations:
           summary: "A volume or file has 800 of its 1,000 layers. Critical from 950."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # arrival-waiting
+      - alert: CairnArrivalWaiting
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="arrival-waiting"})
+        annotations:
+          summary: "A volume does not arrive from its source, or that was given up."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # job-failed
       - alert: CairnJobFailed
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-failed"})

@@ -1128,6 +1128,24 @@ tests:
             exp_annotations:
               summary: "A volume or file has 800 of its 1,000 layers. Critical from 950."
               command: "cairn -c bad explain chain-long"
+  - name: CairnArrivalWaiting
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="arrival-waiting",rule="arrival-waiting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="arrival-waiting",rule="arrival-waiting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnArrivalWaiting, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnArrivalWaiting
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "arrival-waiting"}
+            exp_annotations:
+              summary: "A volume does not arrive from its source, or that was given up."
+              command: "cairn -c bad explain arrival-waiting"
   - name: CairnJobFailed
     interval: 1m
     input_series:

@@ -259,7 +259,7 @@ const steps = {
     await go("/s3/buckets");
     await shows(page, "Anyone can read");
     const paths = `/ /hosts /volumes /volumes/${FIRST} /volumes/${SECOND} /volumes/${PVC}-clone /trash /templates
-      /attachments /quotas /damage /space /files?path=/${FIRST} /directory-snapshots /exports/iscsi
+      /attachments /arrivals /quotas /damage /space /files?path=/${FIRST} /directory-snapshots /exports/iscsi
       /exports/iscsi/${PVC} /exports/nvme /exports/nvme/${PVC} /exports/nfs /s3 /s3/buckets /s3/users /s3/feeds
       /s3/buckets/${FIRST}?show=versions /s3/buckets/${FIRST}/settings /policies /backups?target=${FIRST} /replication
       /peers /manager /clients /ha /alerts /alerts/silences /alerts/channels /alerts/rules /jobs /events /audit /usage

@@ -32,7 +32,7 @@ const DATA_REGIONS: usize = 24;
 const BASE_REGIONS: usize = 12;
 /// The copy then lasts about as long as the faults.
 const COPY_LIMIT: u64 = 24 << 10;
-const MOVE_LIMIT: u64 = 4 << 10;
+const MOVE_LIMIT: u64 = 64 << 10;
 const INSPECTION_TIME_MAX: Duration = Duration::from_secs(40);
 
 /// The source, as all its connections see it.
@@ -118,9 +118,11 @@ async fn serve_agent(shared: Rc<Shared>, far: Rc<Far>, config: ClientConfig) {
     let local = connect(&config).await;
     let open = |_| {
         let now = shared.time.get();
-        let connection = Connection { far: Rc::clone(&far), life: far.life.get(), is_wrong: now < far.wrong_until.get() };
+        let connection =
+            Connection { far: Rc::clone(&far), life: far.life.get(), is_wrong: now < far.wrong_until.get() };
         let is_up = now >= far.down_until.get();
-        let opened = if is_up { Ok(Box::new(connection) as Box<dyn Source>) } else { Err(Error::Refused("down".into())) };
+        let opened =
+            if is_up { Ok(Box::new(connection) as Box<dyn Source>) } else { Err(Error::Refused("down".into())) };
         Some(Box::pin(std::future::ready(opened)) as Opening)
     };
     let route = || Some(Ipv4Addr::LOCALHOST.into());
@@ -208,7 +210,9 @@ impl Sites {
         for name in ["agent", "other-agent"] {
             let shared = Rc::clone(&self.shared);
             let far = Rc::clone(&far);
-            self.add((name, Some(0), Role::Service), move |_, config| serve_agent(Rc::clone(&shared), Rc::clone(&far), config));
+            self.add((name, Some(0), Role::Service), move |_, config| {
+                serve_agent(Rc::clone(&shared), Rc::clone(&far), config)
+            });
         }
         let theirs = Rc::clone(&far);
         let layer = self.check("the start of the arrival", async move |sites| {
@@ -218,7 +222,9 @@ impl Sites {
         let backup = if self.rng.chance(1, 2) { early_backup } else { self.back_up()? };
         let shared = Rc::clone(&self.shared);
         let theirs = Rc::clone(&far);
-        self.add(("inspector", Some(0), Role::Operator), move |_, config| run_inspector(Rc::clone(&shared), Rc::clone(&theirs), config));
+        self.add(("inspector", Some(0), Role::Operator), move |_, config| {
+            run_inspector(Rc::clone(&shared), Rc::clone(&theirs), config)
+        });
         self.add_guest("guest", 0, Guest { on_loss: OnLoss::Resume, busy_ms: 300_000, idle_ms: 500 });
         self.disturb_users(has_faults, |sites| sites.break_arrival(&far))?;
         if has_faults && self.rng.chance(1, 2) {
@@ -247,7 +253,11 @@ impl Sites {
         }
         let until = self.shared.time.get() + self.rng.range(SECOND, 15 * SECOND);
         far.life.set(far.life.get() + 1);
-        if far.has_given_data.get() && self.rng.chance(1, 2) { far.wrong_until.set(until) } else { far.down_until.set(until) }
+        if far.has_given_data.get() && self.rng.chance(1, 2) {
+            far.wrong_until.set(until)
+        } else {
+            far.down_until.set(until)
+        }
     }
 
     /// Moves that are too slow for their guests, and so switch before their last difference is copied.

@@ -86,7 +86,8 @@ impl Sites {
 
     /// The nodes of a site, or for none those of the witness.
     fn nodes_of(&self, site: Option<usize>) -> Vec<NodeIndex> {
-        let processes = self.processes_of(site).into_iter().flat_map(|index| self.processes[index].machine.nodes.clone());
+        let processes =
+            self.processes_of(site).into_iter().flat_map(|index| self.processes[index].machine.nodes.clone());
         site.into_iter().flat_map(|site| self.servers[site].nodes).chain(processes).collect()
     }
 

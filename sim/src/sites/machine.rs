@@ -116,8 +116,11 @@ impl Host for Machine {
 impl Machine {
     pub fn new(world: &mut World, name: String, node_count: usize, mut rng: Rng) -> Rc<Self> {
         let first = world.nodes.len();
-        let addrs = Vec::from_iter((0..node_count).map(|slot| SocketAddr::from(([127, 9, 0, 1], (7000 + first + slot) as u16))));
-        let nodes = Vec::from_iter(addrs.iter().map(|addr| world.add_node(*addr, NodeId::Client(ClientId(0)), Vec::new())));
+        let addrs = Vec::from_iter(
+            (0..node_count).map(|slot| SocketAddr::from(([127, 9, 0, 1], (7000 + first + slot) as u16))),
+        );
+        let nodes =
+            Vec::from_iter(addrs.iter().map(|addr| world.add_node(*addr, NodeId::Client(ClientId(0)), Vec::new())));
         world.set_clock(nodes[0], rng.below(40_000) as i64 - 20_000, 0);
         for node in &nodes {
             world.share_clock(nodes[0], *node);

@@ -145,7 +145,8 @@ async fn command(shared: &Shared, kind: Kind, site: &Site, other: usize) -> Resu
             replication::failover(site, Failover { volumes: vec![volume], to, ..Failover::default() }).await.map(drop)
         }
         Kind::Move => {
-            let started = moves::start(site, moves::NewMove { volume, to, bandwidth_limit: shared.move_limit.get() }).await;
+            let started =
+                moves::start(site, moves::NewMove { volume, to, bandwidth_limit: shared.move_limit.get() }).await;
             let id = site.cluster.volume(VOLUME).await?.volume;
             started.and(moves::wait(site, id, |_| ()).await).map(drop)
         }

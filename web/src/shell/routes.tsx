@@ -70,7 +70,7 @@ export const SECTIONS: Section[][] = [
       href: "/volumes",
       title: "Volumes",
       key: "v",
-      also: ["/trash", "/templates", "/attachments", "/quotas", "/damage"],
+      also: ["/trash", "/templates", "/attachments", "/quotas", "/damage", "/arrivals"],
       audience: "anyone",
     },
     { href: "/files", title: "Files", key: "f", also: ["/directory-snapshots"] },

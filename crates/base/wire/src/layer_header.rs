@@ -93,9 +93,7 @@ pub enum StripeHeader {
         plain_blocks: u64,
     },
     /// The layer has only the bytes below `cursor`. This one is written first, and removed last.
-    Arriving {
-        cursor: u64,
-    },
+    Arriving { cursor: u64 },
 }
 
 impl StripeHeader {

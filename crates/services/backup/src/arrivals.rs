@@ -51,7 +51,13 @@ impl Backup {
         let manifest = repository.manifest(&id).await?;
         let objects = keys::objects_of(local, &repository.storage, &manifest, 0).await?;
         let root = objects.root(manifest.root).await?;
-        Ok(Self { objects, root, size: manifest.size, pages: Cache::new(PAGES_MAX), segments: Cache::new(SEGMENTS_MAX) })
+        Ok(Self {
+            objects,
+            root,
+            size: manifest.size,
+            pages: Cache::new(PAGES_MAX),
+            segments: Cache::new(SEGMENTS_MAX),
+        })
     }
 
     async fn page(&self, number: u64) -> Result<Rc<Page>> {
@@ -104,7 +110,8 @@ impl Backup {
                 let start = bytes.start.max(*offset);
                 let len = bytes.end.min(offset + data.len() as u64).saturating_sub(start) as usize;
                 if len > 0 {
-                    whole[(start - bytes.start) as usize..][..len].copy_from_slice(&data[(start - offset) as usize..][..len]);
+                    whole[(start - bytes.start) as usize..][..len]
+                        .copy_from_slice(&data[(start - offset) as usize..][..len]);
                 }
             }
         }

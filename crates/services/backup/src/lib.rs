@@ -8,8 +8,8 @@
 
 mod access;
 mod archive;
-pub mod browse;
 pub mod arrivals;
+pub mod browse;
 mod cache;
 pub mod catalog;
 mod changes;

@@ -421,9 +421,12 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
 pub async fn remove(site: &Site, name: &str) -> Result<Option<String>> {
     let peer = site.peer_named(name).await?;
     for info in site.cluster.arrivals().await?.iter().filter(|info| info.arrival.plan.remedy != Remedy::Fail) {
-        if matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { fingerprint, .. }) if fingerprint == peer.fingerprint) {
+        if matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { fingerprint, .. }) if fingerprint == peer.fingerprint)
+        {
             let name = &info.name;
-            return Err(Error::Used(format!("{name} is arriving from it; wait, or run `cairn arrival give-up {name}`")));
+            return Err(Error::Used(format!(
+                "{name} is arriving from it; wait, or run `cairn arrival give-up {name}`"
+            )));
         }
     }
     site.forget(&peer).await?;

@@ -43,5 +43,13 @@ pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
     let progress = Vec::from_iter(cluster.arrivals().await?.iter().map(|info| info.arrival.progress));
     let arrivals = progress.len() as u64;
     let arriving_size = progress.iter().map(|it| it.total.unwrap_or(0).saturating_sub(it.done)).sum();
-    Ok(Allocatable { capacity: space.capacity, free: space.free, redundancy, stripes, compressed, arrivals, arriving_size })
+    Ok(Allocatable {
+        capacity: space.capacity,
+        free: space.free,
+        redundancy,
+        stripes,
+        compressed,
+        arrivals,
+        arriving_size,
+    })
 }

@@ -55,7 +55,8 @@ impl Fetcher {
             return Ok(connections);
         }
         let links = Owned(Links::without_listener(client)?);
-        let connections = self.0.get_or_init(|| Rc::new(Connections { links, open: RefCell::default(), last_id: Cell::new(0) }));
+        let connections =
+            self.0.get_or_init(|| Rc::new(Connections { links, open: RefCell::default(), last_id: Cell::new(0) }));
         let weak = Rc::downgrade(connections);
         connections.links.0.on_event(move |event| {
             if let Some(connections) = weak.upgrade() {
@@ -87,7 +88,12 @@ impl Connections {
         let id = self.last_id.replace(self.last_id.get() + 1);
         let link = {
             let mut open = self.open.borrow_mut();
-            let connect = || Connection { link: self.links.0.connect(address), is_up: false, answer_count: 0, waiting: BTreeMap::new() };
+            let connect = || Connection {
+                link: self.links.0.connect(address),
+                is_up: false,
+                answer_count: 0,
+                waiting: BTreeMap::new(),
+            };
             let connection = open.entry(address).or_insert_with(connect);
             connection.waiting.insert(id, (request, sender));
             if connection.is_up {

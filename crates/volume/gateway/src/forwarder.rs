@@ -2,8 +2,8 @@
 
 use crate::Nexus;
 use crate::gateway::Shared;
-use crate::node_of;
 use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, sealed};
+use crate::node_of;
 use crate::pending::Pending;
 use crate::reservations::Attention;
 use crate::roles::HolderRecord;

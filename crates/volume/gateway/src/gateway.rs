@@ -1,8 +1,8 @@
 //! A gateway: one process that exports volumes through one protocol.
 
+use crate::Links;
 use crate::holder::{HOLDERS, holder_key};
 use crate::host_fence::HostFenceReader;
-use crate::Links;
 use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
 use crate::ports::{OwnPort, PortIdentity, prefix};
@@ -337,8 +337,7 @@ impl Gateway {
             let changes = site.handle.subscribe_keys_and_volumes(&followed).await?;
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
             let cluster = local.client.cluster().ok_or(Error::Stopped)?;
-            let links =
-                Links::listen_with_rights(&local.client, id, link_ip).await.map_err(cairn_export::Error::Io)?;
+            let links = Links::listen_with_rights(&local.client, id, link_ip).await.map_err(cairn_export::Error::Io)?;
             let is_nbd = protocol == "nbd";
             let mut own_port = None;
             if !is_nbd && port.is_none() {

@@ -2,14 +2,12 @@
 //!
 //! The caller keeps overlapping operations apart and passes whole blocks.
 
-use crate::blocks::{
-    self, BlockSet, Blocks, Footprint, HEADER_BLOCK, REGION, WHITEOUT_BLOCK, WINDOW, WhiteoutPage,
-};
+use crate::blocks::{self, BlockSet, Blocks, Footprint, HEADER_BLOCK, REGION, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
 use cairn_client::SizeRule;
-use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_env::Buf;
+use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve, VolumeId};
 use cairn_wire::layer_header::LayerHeader;

@@ -81,6 +81,29 @@ fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
 }
 
 #[test]
+fn a_move_switches_under_a_writer_that_is_faster_than_its_link_and_the_rest_arrives() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let mut content = a.volume("vm", 8 * MIB);
+    let mut disk = a.attach("vm");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        scope.spawn(|| {
+            for part in (0..8).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                disk.write(&mut content, part * MIB..(part + 1) * MIB);
+                process::pause();
+            }
+        });
+        a.done("volume move vm --to quickstart2 --bandwidth-limit 2M --wait");
+    });
+    disk.assert_content(&content);
+    assert!(b.done("event list").contains("has arrived"), "the last difference was sent in the pause");
+    assert!(b.column("arrival list", "name").is_empty() && a.snapshots("vm").is_empty());
+}
+
+#[test]
 #[ignore = "soak"]
 fn fio_verifies_through_a_move_whose_bridges_are_killed_and_through_the_move_back() {
     needs!("fio");

@@ -1,5 +1,6 @@
 //! Snapshots, clones, streams, jobs and limits, with real processes. Every read is compared with a copy in memory.
 
+mod arrivals;
 mod backups;
 mod catalog;
 mod commands;

@@ -114,7 +114,14 @@ pub enum ArrivalRequest {
     /// Makes the caller the filler, if there is none and the plan is still this one.
     Claim { layer: LayerId, plan: Plan },
     /// The filler holds the layer at `epoch`, and all below `cursor` is durable.
-    Report { layer: LayerId, epoch: Epoch, cursor: u64, server: Option<Server>, progress: Progress, error: Option<String> },
+    Report {
+        layer: LayerId,
+        epoch: Epoch,
+        cursor: u64,
+        server: Option<Server>,
+        progress: Progress,
+        error: Option<String>,
+    },
     /// The filler leaves the arrival to others.
     Release { layer: LayerId, error: Option<String> },
     /// The filler has reported the end and released the layer at `epoch`. The layer becomes a frozen one.

@@ -1,10 +1,10 @@
 //! Layers: the requests behind snapshots and clones. Design: `docs/design/layers.md`.
 
-use super::{ChunkEntry, MdsError};
 use super::arrivals::{ArrivalInfo, ArrivalRequest, Route};
 use super::catalog::Limits;
 use super::file_layers::{FileLayerRequest, FileLayers};
 use super::stripes::{Encoding, SealedInfo};
+use super::{ChunkEntry, MdsError};
 use cairn_types::{ClientId, Epoch, GlobalId, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
 

@@ -50,7 +50,9 @@ pub(crate) fn is_arriving(tx: &Tx, id: LayerId) -> bool {
 /// True when some source fails, or was given up.
 pub(crate) fn is_any_stranded(tx: &Tx) -> bool {
     let rows = tx.kv().scan_table(keys::ARRIVAL, ARRIVALS_MAX);
-    rows.iter().map(|(_, row)| decode_row::<Arrival>(row)).any(|it| it.error.is_some() || it.plan.remedy == Remedy::Fail)
+    rows.iter()
+        .map(|(_, row)| decode_row::<Arrival>(row))
+        .any(|it| it.error.is_some() || it.plan.remedy == Remedy::Fail)
 }
 
 pub(super) fn route(tx: &Tx, sessions: &Sessions, id: LayerId) -> Option<Route> {
@@ -105,7 +107,12 @@ impl LayerHandler<'_> {
                 return self.begin_arrival(volume, base, size, marker, snapshot, plan);
             }
             ArrivalRequest::List { .. } | ArrivalRequest::Route { .. } => {
-                return super::query::layer_query(self.tx, &self.sessions, &self.fleet, &LayerRequest::Arrival(request));
+                return super::query::layer_query(
+                    self.tx,
+                    &self.sessions,
+                    &self.fleet,
+                    &LayerRequest::Arrival(request),
+                );
             }
             ArrivalRequest::Claim { layer, plan } => {
                 let old = arrival(self.tx, &self.sessions, layer)?;
@@ -158,7 +165,9 @@ impl LayerHandler<'_> {
             return Err(MdsError::Invalid("a volume that arrives has at most 1 PiB".into()));
         }
         if self.tx.kv().scan_table(keys::ARRIVAL, ARRIVALS_MAX).len() == ARRIVALS_MAX {
-            return Err(MdsError::Refused(format!("{ARRIVALS_MAX} volumes are arriving already; wait for some of them")));
+            return Err(MdsError::Refused(format!(
+                "{ARRIVALS_MAX} volumes are arriving already; wait for some of them"
+            )));
         }
         let inode = catalog::block_volume(self.tx, volume)?;
         let (marker, span) = match base {
@@ -187,8 +196,10 @@ impl LayerHandler<'_> {
         let id = LayerId(data.0);
         let state = LayerState::Arriving { cursor: 0 };
         let created = self.tx.globals.wall_ns;
-        let label = |name| SnapshotLabel { name, id: details::global_id(self.tx, id.0), created_ns: created.as_nanos() };
-        let layer = Layer { data, volume, marker, parent: base, state, size, span, snapshot: name.map(label), job: None };
+        let label =
+            |name| SnapshotLabel { name, id: details::global_id(self.tx, id.0), created_ns: created.as_nanos() };
+        let layer =
+            Layer { data, volume, marker, parent: base, state, size, span, snapshot: name.map(label), job: None };
         self.set_layer(id, Some(&layer));
         let progress = Progress::default();
         self.offer_arrival(id, Arrival { plan, filler: None, server: None, progress, error: None, created });

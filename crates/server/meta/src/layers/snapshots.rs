@@ -15,7 +15,6 @@ pub(crate) use cairn_wire::mds::layers::check_snapshot_name as check_name_syntax
 use cairn_wire::mds::layers::{CHAIN_DEPTH_MAX, LAYERED_SIZE_MAX, LayerState};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
-
 impl LayerHandler<'_> {
     pub(super) fn snapshot_rename(&mut self, id: LayerId, name: String) -> Answer {
         let mut layer = snapshot(self.tx, id)?;

@@ -15,7 +15,10 @@ use std::collections::BTreeMap;
 pub(super) fn cursors(found: &[FoundHeader]) -> BTreeMap<VolumeId, u64> {
     let mut newest = BTreeMap::<VolumeId, ChunkVersion>::new();
     for header in found {
-        newest.entry(header.data).and_modify(|version| *version = header.version.max(*version)).or_insert(header.version);
+        newest
+            .entry(header.data)
+            .and_modify(|version| *version = header.version.max(*version))
+            .or_insert(header.version);
     }
     let mut cursors = BTreeMap::<VolumeId, u64>::new();
     for header in found.iter().filter(|header| newest[&header.data] == header.version) {
@@ -38,9 +41,13 @@ impl Recovery<'_> {
         let mut records = Vec::new();
         for id in layers.iter().filter(|(_, layer)| layer.state.cursor().is_some()).map(|(id, _)| *id) {
             let plan = self.meta.tx.row::<Arrival>(&arrivals::key(id)).map_or_else(Plan::default, |old| old.plan);
-            let error = plan.source.is_empty().then(|| "the recovery of the metadata did not find its source".to_owned());
+            let error =
+                plan.source.is_empty().then(|| "the recovery of the metadata did not find its source".to_owned());
             let created = self.options.wall_ns;
-            records.push((id, Arrival { plan, filler: None, server: None, progress: Progress::default(), error, created }));
+            records.push((
+                id,
+                Arrival { plan, filler: None, server: None, progress: Progress::default(), error, created },
+            ));
         }
         self.clear(keys::ARRIVAL);
         for (id, record) in records {

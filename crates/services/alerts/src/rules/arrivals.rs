@@ -13,9 +13,13 @@ pub(super) fn waiting(view: &View) -> Vec<Condition> {
         _ => ("its source was given up", "Reads of what has not arrived fail."),
     };
     let more = if others.is_empty() { String::new() } else { format!(" {} more do not arrive either.", others.len()) };
-    let finding = Finding::new(Critical, format!("{} has {}% of its data: {why}.{more}", first.name, first.percent), effect)
-        .run("cairn arrival list", "See each source, and start it again")
-        .run(format!("cairn arrival resume {} --source URI", first.id), "Or name an NBD export with the same content")
-        .run(format!("cairn arrival give-up {}", first.id), "If the source is gone for good, let the reads fail");
+    let finding =
+        Finding::new(Critical, format!("{} has {}% of its data: {why}.{more}", first.name, first.percent), effect)
+            .run("cairn arrival list", "See each source, and start it again")
+            .run(
+                format!("cairn arrival resume {} --source URI", first.id),
+                "Or name an NBD export with the same content",
+            )
+            .run(format!("cairn arrival give-up {}", first.id), "If the source is gone for good, let the reads fail");
     Condition::of_cluster("A volume does not arrive", finding)
 }

@@ -176,7 +176,9 @@ impl NewRestore {
             () if self.overwrite && !has_path && !has_objects => "only single files and objects are overwritten",
             () if self.live && !has(SourceKind::Volume) => "only volumes are restored live",
             () if self.salvage && (self.live || self.into.is_some()) => "a salvage makes a new volume, and is not live",
-            () if self.into.is_some() && !is_one(SourceKind::Volume) => "only the backup of one volume goes into another",
+            () if self.into.is_some() && !is_one(SourceKind::Volume) => {
+                "only the backup of one volume goes into another"
+            }
             () if self.into.is_some() && (is_new_volume || overrides != VolumeSettings::default()) => {
                 "a snapshot has the name, the project and the placement of its volume"
             }

@@ -86,7 +86,11 @@ impl Demand {
             (Task::Restore(task), _) => return Self::uniform(local, &task.settings, backup.data_size).await.map(Some),
             (Task::RestoreInto(task), _) => {
                 let mut demand = Self::default();
-                demand.add_data(Protection::of_inode(&local.client, InodeId(task.volume)).await?, None, backup.data_size);
+                demand.add_data(
+                    Protection::of_inode(&local.client, InodeId(task.volume)).await?,
+                    None,
+                    backup.data_size,
+                );
                 return Ok(Some(demand));
             }
             (Task::RestoreDirectory(task), Some(objects)) => {

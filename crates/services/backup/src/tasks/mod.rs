@@ -100,7 +100,9 @@ pub(crate) fn job(local: &Local, target: &str, series: &Series, volume: &str, ta
         id: 0,
         kind: match task {
             Task::Save(_) | Task::SaveArchive(_) | Task::Metadata { .. } => Kind::Backup,
-            Task::Restore(_) | Task::RestoreDirectory(_) | Task::RestoreBucket(_) | Task::RestoreInto(_) => Kind::Restore,
+            Task::Restore(_) | Task::RestoreDirectory(_) | Task::RestoreBucket(_) | Task::RestoreInto(_) => {
+                Kind::Restore
+            }
             Task::Verify { .. } => Kind::Verify,
             Task::Prune { .. } => Kind::Prune,
         },

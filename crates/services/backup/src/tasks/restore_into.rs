@@ -4,8 +4,8 @@ use super::Attempt;
 use crate::format::{BackupId, Manifest};
 use crate::{Error, Result, keys};
 use cairn_admin::access::Scope;
-use cairn_admin::{Local, snapshots};
 use cairn_admin::arrivals::{self, Origin, Place, State};
+use cairn_admin::{Local, snapshots};
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use serde::{Deserialize, Serialize};
@@ -37,9 +37,13 @@ impl Restore {
         cairn_admin::volumes::check_not_internal(volume_name, "restored into")?;
         cairn_wire::mds::layers::check_snapshot_name(snapshot)?;
         if find(local, volume.0, snapshot).await?.is_some() {
-            return Err(cairn_admin::Error::Exists(format!("snapshot {name} exists; name another, as {volume_name}@NEW")));
+            return Err(cairn_admin::Error::Exists(format!(
+                "snapshot {name} exists; name another, as {volume_name}@NEW"
+            )));
         }
-        if backup.settings.encryption_key.is_some() && local.cluster.encryption(ChainOf::Volume(volume)).await?.is_none() {
+        if backup.settings.encryption_key.is_some()
+            && local.cluster.encryption(ChainOf::Volume(volume)).await?.is_none()
+        {
             let text = "the backup is of an encrypted volume, and this one is not encrypted";
             return Err(cairn_admin::Error::Refused(text.to_owned()));
         }
@@ -72,8 +76,12 @@ async fn begin(attempt: &Attempt, task: &Restore) -> Result<LayerId> {
     keys::objects_of(local, &repository.storage, &manifest, 0).await?;
     let base = match find(local, task.volume, &base_name(attempt)).await? {
         Some(base) => snapshots::finish(&local.cluster, &base).await.map(|()| base)?,
-        None if attempt.checkpoint::<u64>().is_some() => return Err(Error::refused("its snapshot was deleted or renamed")),
-        None => snapshots::create(&local.cluster, &Scope::default(), &[task.volume.to_string()], &base_name(attempt)).await?.remove(0),
+        None if attempt.checkpoint::<u64>().is_some() => {
+            return Err(Error::refused("its snapshot was deleted or renamed"));
+        }
+        None => snapshots::create(&local.cluster, &Scope::default(), &[task.volume.to_string()], &base_name(attempt))
+            .await?
+            .remove(0),
     };
     attempt.save(0, manifest.data_size, &base.layer.0).await?;
     let place = Place::Beside(base.layer, task.snapshot.clone());
@@ -108,7 +116,9 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         match arrival.state {
             State::GivenUp => return Err(Error::refused("its arrival was given up")),
             State::Waiting => return Err(Error::Waiting(arrival.error.unwrap_or_default())),
-            State::Copying if attempt.is_checkpoint_due() => attempt.save(arrival.done_bytes, total, &checkpoint).await?,
+            State::Copying if attempt.is_checkpoint_due() => {
+                attempt.save(arrival.done_bytes, total, &checkpoint).await?
+            }
             State::Copying => tokio::time::sleep(POLL_EVERY).await,
         }
     }

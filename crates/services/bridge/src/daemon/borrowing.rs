@@ -85,7 +85,9 @@ impl Source for Borrowed {
     fn extents(&self, bytes: Range<u64>) -> LocalBoxFuture<'_, Result<Vec<Extent>, Error>> {
         Box::pin(async move {
             match self.ask(Fetch::Extents(bytes.start, bytes.end)).await?.0 {
-                Reply::Extents(all) => Ok(all.into_iter().map(|(offset, len, data)| Extent { offset, len, data }).collect()),
+                Reply::Extents(all) => {
+                    Ok(all.into_iter().map(|(offset, len, data)| Extent { offset, len, data }).collect())
+                }
                 // The reads will show which blocks are affected.
                 Reply::Damaged(_) => Ok(vec![Extent { offset: bytes.start, len: bytes.end - bytes.start, data: true }]),
                 _ => Err(unexpected()),
@@ -106,7 +108,13 @@ impl Source for Borrowed {
 
 impl Bridge {
     /// Gives a locked volume, which has the content of `base`, a layer that arrives from the peer.
-    pub(super) async fn borrow(&self, peer: &Peer, tracked: &Tracked, base: cairn_types::LayerId, rest: &Rest) -> Result<()> {
+    pub(super) async fn borrow(
+        &self,
+        peer: &Peer,
+        tracked: &Tracked,
+        base: cairn_types::LayerId,
+        rest: &Rest,
+    ) -> Result<()> {
         let cluster = &self.site.cluster;
         let volume = tracked.id();
         volumes::check_size(rest.size)?;
@@ -139,6 +147,13 @@ impl Bridge {
             // After a recovery, the operator may be serving the peer's snapshot by NBD.
             _ => tracked.as_ref().is_some_and(|it| it.id() == info.volume),
         };
-        Ok(self.site.cluster.arrivals().await?.iter().find(|info| needs_peer(info)).map_or(Reply::Done, |it| Reply::Offset(it.cursor)))
+        Ok(self
+            .site
+            .cluster
+            .arrivals()
+            .await?
+            .iter()
+            .find(|info| needs_peer(info))
+            .map_or(Reply::Done, |it| Reply::Offset(it.cursor)))
     }
 }

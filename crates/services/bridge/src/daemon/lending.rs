@@ -77,7 +77,10 @@ impl Bridge {
     pub(super) async fn serve_loan(&self, peer: &Peer, link: &mut Link, global_id: &str, base: &str) -> Result<()> {
         let site = &self.site;
         let volume = site.find(global_id).await?.ok_or_else(not_shared)?.id();
-        moves::get(&site.store, volume).await?.filter(|it| it.fingerprint == peer.fingerprint).ok_or_else(not_shared)?;
+        moves::get(&site.store, volume)
+            .await?
+            .filter(|it| it.fingerprint == peer.fingerprint)
+            .ok_or_else(not_shared)?;
         let layer = self.lent_layer(volume).await?.ok_or_else(not_shared)?;
         let base = site.snapshots(volume).await?.into_iter().find(|it| it.label.id.to_string() == base);
         let snapshot = site.cluster.open_stored(ChainOf::Layer(layer), true).await?;

@@ -61,7 +61,8 @@ impl Bridge {
                     copied = self.copy(&claim, &peer, &record, tracked) => copied?,
                     () = self.revoked(&peer.fingerprint) => return Err(unavailable("the peer was removed")),
                 };
-                let switched = timeout(SWITCH_TIME_MAX, self.switch(&peer, &record, &mut link, &mut sender, rate)).await;
+                let switched =
+                    timeout(SWITCH_TIME_MAX, self.switch(&peer, &record, &mut link, &mut sender, rate)).await;
                 if !matches!(switched, Ok(Ok(()))) {
                     self.end_switch(volume).await?;
                 }
@@ -81,7 +82,13 @@ impl Bridge {
 
     /// It yields while it waits for the peer, but not in a snapshot, which is short. Also returns the best rate of a
     /// pass, in bytes per second.
-    async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>, u64)> {
+    async fn copy(
+        &self,
+        claim: &Claim,
+        peer: &Peer,
+        record: &Move,
+        tracked: Tracked,
+    ) -> Result<(Link, Sender<'_>, u64)> {
         let site = &self.site;
         let volume = tracked.id();
         let points = self.site.point_names(peer).await?;
@@ -136,13 +143,21 @@ impl Bridge {
         let has_all_earlier = earlier.len() == sender.remote.snapshots.len() && earlier.iter().all(|it| sender.has(it));
         let base = earlier.last().filter(|base| Some(base.layer) == last.parent);
         let Some(base) = base.filter(|_| has_all_earlier && sender.remote.takes_rest) else { return Ok(None) };
-        let size = changed_size(&self.site.cluster, Some(ChainOf::Layer(base.layer)), ChainOf::Layer(last.layer)).await?;
+        let size =
+            changed_size(&self.site.cluster, Some(ChainOf::Layer(base.layer)), ChainOf::Layer(last.layer)).await?;
         let size_max = (rate as f64 * PASS_TIME_SHORT.as_secs_f64()) as u64;
         let rest = Rest { base: base.label.id.to_string(), size: last.size, bandwidth_limit: record.bandwidth_limit };
         Ok((size >= cairn_stdx::limit!(size_max.max(LAST_SIZE_SMALL), 0)).then_some(rest))
     }
 
-    async fn switch(&self, peer: &Peer, record: &Move, link: &mut Link, sender: &mut Sender<'_>, rate: u64) -> Result<()> {
+    async fn switch(
+        &self,
+        peer: &Peer,
+        record: &Move,
+        link: &mut Link,
+        sender: &mut Sender<'_>,
+        rate: u64,
+    ) -> Result<()> {
         let site = &self.site;
         let volume = sender.tracked.id();
         let name = site.point_names(peer).await?.now("move");
@@ -160,7 +175,8 @@ impl Bridge {
             || dependents::of(&site.cluster, &site.info(volume).await?).await?.iter().any(Dependent::needs_stand_in);
         let tracked = &mut sender.tracked;
         let baseline = Some(site.baseline(volume).await?);
-        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline, rest });
+        tracked.handover =
+            Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline, rest });
         tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };
         batch = batch.delete(exports::key(&peer.fingerprint, &tracked.global_id));
         if export_back {

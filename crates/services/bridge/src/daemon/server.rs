@@ -151,7 +151,9 @@ impl Bridge {
             Request::Attach { global_id, read_only, resumes, shares } => {
                 self.attachments.serve(peer, &global_id, read_only, resumes, shares, link).await.map(done)
             }
-            Request::Borrow { global_id, base } => Box::pin(self.serve_loan(peer, link, &global_id, &base)).await.map(done),
+            Request::Borrow { global_id, base } => {
+                Box::pin(self.serve_loan(peer, link, &global_id, &base)).await.map(done)
+            }
             Request::HasArrived { global_id } => self.has_arrived(peer, &global_id).await,
             Request::Machines(request) => Box::pin(self.machines.answer(peer, request)).await,
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,

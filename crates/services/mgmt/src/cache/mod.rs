@@ -115,7 +115,8 @@ impl Cache {
     pub(crate) async fn fill_health(&self, volumes: &mut [Volume]) {
         let suspects: Vec<VolumeId> = volumes.iter().filter(|it| !is_empty(it)).map(|it| VolumeId(it.id)).collect();
         let all_healthy = self.examine(suspects).await;
-        let arriving = self.handle.run(async |local: cairn_service::Local| cairn_admin::arrivals::health(&local, &[]).await);
+        let arriving =
+            self.handle.run(async |local: cairn_service::Local| cairn_admin::arrivals::health(&local, &[]).await);
         let arriving = tokio::time::timeout(HEALTH_WAIT_MAX, arriving).await.ok().and_then(Result::ok);
         for volume in &mut *volumes {
             let is_healthy = all_healthy || is_empty(volume);

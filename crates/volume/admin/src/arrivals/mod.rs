@@ -345,8 +345,12 @@ mod tests {
 
     #[test]
     fn stored_origins_are_read() {
-        let shown = |source: &str| Origin::of(&Plan { source: source.to_owned(), ..Plan::default() }).map(|it| it.to_string());
-        assert_eq!(shown(r#"{"nbd":{"uri":"nbd://localhost/a","host":"node1"}}"#).unwrap(), "nbd://localhost/a on node1");
+        let shown =
+            |source: &str| Origin::of(&Plan { source: source.to_owned(), ..Plan::default() }).map(|it| it.to_string());
+        assert_eq!(
+            shown(r#"{"nbd":{"uri":"nbd://localhost/a","host":"node1"}}"#).unwrap(),
+            "nbd://localhost/a on node1"
+        );
         assert_eq!(shown(r#"{"backup":{"target":"far","backup":"x"}}"#).unwrap(), "backup x on far");
         let peer = r#"{"peer":{"cluster":"b","fingerprint":"ab","global_id":"c0ffee.7","base":"c0ffee.9"}}"#;
         assert_eq!(shown(peer).unwrap(), "cluster b");

@@ -89,7 +89,8 @@ impl Runner<'_> {
                 opening => opening,
             };
             let failures = known.map_or(0, |work| work.failures + 1);
-            let mut work = Work { plan: info.arrival.plan.clone(), attempt: Tasks::default(), due: Rc::default(), failures };
+            let mut work =
+                Work { plan: info.arrival.plan.clone(), attempt: Tasks::default(), due: Rc::default(), failures };
             let layer = info.layer;
             let due = Rc::clone(&work.due);
             let attempt = attempt(self.local.clone(), self.listener().await?, info, opening);

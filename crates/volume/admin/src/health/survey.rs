@@ -127,7 +127,8 @@ impl<'a> Survey<'a> {
         if layer.state.cursor().is_some() {
             let route = self.cluster.ask(ask::arrivals::Route { layer: layer.layer }).await?;
             let is_stranded = route.is_some_and(|route| route.server.is_none());
-            census.health = census.health.max(if is_stranded { VolumeHealth::Stranded } else { VolumeHealth::Arriving });
+            census.health =
+                census.health.max(if is_stranded { VolumeHealth::Stranded } else { VolumeHealth::Arriving });
         }
         let replicas = layer.sealed.map(|sealed| sealed.form.encoding.redundancy().replicas()).or(replicas);
         let unhealthy_before = census.unhealthy;

@@ -267,7 +267,8 @@ impl Importer<'_> {
         let _ = source.volume.close().await;
         let start = start.ok_or_else(|| Error::Refused("the export does not answer a read".to_owned()))??;
         if detect(&start, self.request.format)? == Format::Qcow2 {
-            let text = "the export is the file of a qcow2 image; serve it with `qemu-nbd --format qcow2`, or choose raw";
+            let text =
+                "the export is the file of a qcow2 image; serve it with `qemu-nbd --format qcow2`, or choose raw";
             return Err(Error::Invalid(text.to_owned()).into());
         }
         self.request.check_whole(&start, size)

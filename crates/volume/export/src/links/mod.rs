@@ -67,21 +67,13 @@ impl Links {
     }
 
     /// Listens on one of the [`ForwardPorts`] of `ip`. Fails if none can be bound.
-    pub async fn listen_in_range(
-        client: &LocalClient,
-        gateway: u64,
-        ip: IpAddr,
-    ) -> io::Result<Self> {
+    pub async fn listen_in_range(client: &LocalClient, gateway: u64, ip: IpAddr) -> io::Result<Self> {
         Self::bind_in_range(client, gateway, ip, None).await
     }
 
     /// As [`Links::listen_in_range`], but it has links with limited hosts too. The caller must check [`Links::right`]
     /// before it serves a request, and before it sends one.
-    pub async fn listen_with_rights(
-        client: &LocalClient,
-        gateway: u64,
-        ip: IpAddr,
-    ) -> io::Result<Self> {
+    pub async fn listen_with_rights(client: &LocalClient, gateway: u64, ip: IpAddr) -> io::Result<Self> {
         Self::bind_in_range(client, gateway, ip, Some(client.clone())).await
     }
 

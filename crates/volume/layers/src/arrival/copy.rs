@@ -70,17 +70,19 @@ impl Filler {
         server: Server,
     ) -> Result<Self, Error> {
         let of = ChainOf::Layer(info.layer);
-        let target = Rc::new(OpenLayer::open(cluster, cluster.chain(of).await?.layers[0].data, LeaseMode::Exclusive).await?);
+        let target =
+            Rc::new(OpenLayer::open(cluster, cluster.chain(of).await?.layers[0].data, LeaseMode::Exclusive).await?);
         let chain = cluster.chain(of).await?;
         let layer = chain.layers[0].clone();
         let (Some(cursor), Some(marker)) = (layer.state.cursor(), chain.marker) else { return Err(Error::Stale) };
         if let Some(size) = source.as_ref().map(|source| source.size()).filter(|size| *size != layer.size) {
             return Err(Error::Failed(format!("the source has {size} bytes, and had {}", layer.size)));
         }
-        let cipher = match Encryption::of_marker(&marker).filter(|_| source.as_ref().is_some_and(|it| !it.is_ciphertext())) {
-            Some(encryption) => Some(cluster.backend().cipher(encryption).await?),
-            None => None,
-        };
+        let cipher =
+            match Encryption::of_marker(&marker).filter(|_| source.as_ref().is_some_and(|it| !it.is_ciphertext())) {
+                Some(encryption) => Some(cluster.backend().cipher(encryption).await?),
+                None => None,
+            };
         let marker_block = marker_block(&marker);
         target.join_chain(layer.parent.and(Some(&marker_block)));
         let frozen = FrozenStack::empty().updated(cluster, &chain.layers[1..], chain.chunk_size, &Cancel::default());
@@ -96,7 +98,13 @@ impl Filler {
             committed: Cell::new(start),
             measured: Cell::new((cluster.backend().now(), start.done)),
             total: Cell::new(None),
-            content: Content { cluster: cluster.clone(), source, cipher, layer, salvages: plan.remedy == Remedy::Salvage },
+            content: Content {
+                cluster: cluster.clone(),
+                source,
+                cipher,
+                layer,
+                salvages: plan.remedy == Remedy::Salvage,
+            },
         };
         if filler.server.is_some() && !planted!("changed_source_is_trusted") {
             filler.compare_samples().await?;

@@ -26,7 +26,14 @@ pub(super) struct Pace {
 impl Pace {
     pub fn new(small_size: u64, bandwidth_limit: u64) -> Self {
         let never = Cell::new(Instant(0));
-        Self { small_size, bandwidth_limit, guests_until: never.clone(), fastest: Cell::new(None), paid: never, rate: Cell::new(0) }
+        Self {
+            small_size,
+            bandwidth_limit,
+            guests_until: never.clone(),
+            fastest: Cell::new(None),
+            paid: never,
+            rate: Cell::new(0),
+        }
     }
 
     pub fn note_guest(&self, now: Instant) {

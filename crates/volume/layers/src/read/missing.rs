@@ -61,9 +61,10 @@ impl Missing {
         let op = BlockOp::Extents { offset: blocks.start * BLOCK_SIZE_U64, len: blocks::bytes(&blocks) };
         let mut touched = BlockSet::from([blocks]);
         if let Some((_, BlockReply::Extents(extents))) = self.fetch(op).await? {
-            let whole_blocks = extents.iter().filter(|extent| !extent.data).map(|extent| {
-                extent.offset.div_ceil(BLOCK_SIZE_U64)..(extent.offset + extent.len) / BLOCK_SIZE_U64
-            });
+            let whole_blocks = extents
+                .iter()
+                .filter(|extent| !extent.data)
+                .map(|extent| extent.offset.div_ceil(BLOCK_SIZE_U64)..(extent.offset + extent.len) / BLOCK_SIZE_U64);
             whole_blocks.filter(|run| !run.is_empty()).for_each(|run| touched.remove(run));
         }
         Ok(touched)

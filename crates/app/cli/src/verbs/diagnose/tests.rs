@@ -179,7 +179,10 @@ fn troubled() -> View {
             .to_vec(),
         duties: vec![cairn_admin::duties::Duty { state: "failing", since_ns: Some(0), ..Default::default() }],
         network: troubled_network(),
-        arrivals: vec![cairn_admin::arrivals::Arrival { state: cairn_admin::arrivals::State::GivenUp, ..Default::default() }],
+        arrivals: vec![cairn_admin::arrivals::Arrival {
+            state: cairn_admin::arrivals::State::GivenUp,
+            ..Default::default()
+        }],
         long_chains: vec![LongChain { volume: VolumeId(7), name: "vm 1".into(), depth: 990 }],
         risks: Risks {
             colocated_chunks: 1,

@@ -63,7 +63,11 @@ async fn greet(stream: &mut impl Stream) -> io::Result<()> {
 }
 
 /// Sends an option. Returns the data of its replies, or the type and the message of its refusal.
-async fn negotiate(stream: &mut impl Stream, kind: u32, data: &[u8]) -> io::Result<Result<Vec<Vec<u8>>, (u32, String)>> {
+async fn negotiate(
+    stream: &mut impl Stream,
+    kind: u32,
+    data: &[u8],
+) -> io::Result<Result<Vec<Vec<u8>>, (u32, String)>> {
     let head = [kind, data.len() as u32].map(u32::to_be_bytes);
     stream.write_all(&[&OPTION_MAGIC.to_be_bytes()[..], head.as_flattened(), data].concat()).await?;
     let mut replies = Vec::new();

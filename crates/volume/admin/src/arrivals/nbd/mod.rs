@@ -48,8 +48,12 @@ fn parse(uri: &str) -> Result<(Endpoint, String)> {
     let decode = |text| percent_encoding::percent_decode_str(text).decode_utf8().map_err(|_| invalid("is not UTF-8"));
     let endpoint = match (url.scheme(), url.host_str(), socket) {
         _ if !url.username().is_empty() || url.password().is_some() || url.fragment().is_some() => None,
-        ("nbd", Some(host), None) if url.query().is_none() => Some(Endpoint::Tcp(format!("{host}:{}", url.port().unwrap_or(PORT)))),
-        ("nbd+unix", None, Some(path)) => Some(PathBuf::from(&*decode(path)?)).filter(|it| it.is_absolute()).map(Endpoint::Unix),
+        ("nbd", Some(host), None) if url.query().is_none() => {
+            Some(Endpoint::Tcp(format!("{host}:{}", url.port().unwrap_or(PORT))))
+        }
+        ("nbd+unix", None, Some(path)) => {
+            Some(PathBuf::from(&*decode(path)?)).filter(|it| it.is_absolute()).map(Endpoint::Unix)
+        }
         _ => None,
     };
     let name = decode(url.path().strip_prefix('/').unwrap_or_default())?.into_owned();
@@ -71,7 +75,10 @@ async fn connect(endpoint: &Endpoint) -> io::Result<(Box<dyn Stream>, bool)> {
 
 async fn in_time<T>(uri: &str, work: impl Future<Output = io::Result<T>>) -> Result<T> {
     let late = |_| Err(io::Error::other("it does not answer; qemu-nbd serves one client unless it has --shared"));
-    timeout(CONNECT_TIME_MAX, work).await.unwrap_or_else(late).map_err(|error| Error::Refused(format!("{uri}: {error}")))
+    timeout(CONNECT_TIME_MAX, work)
+        .await
+        .unwrap_or_else(late)
+        .map_err(|error| Error::Refused(format!("{uri}: {error}")))
 }
 
 /// Asks for the size of an export without opening it, so that a server which serves one client stays.
@@ -108,7 +115,8 @@ mod tests {
         assert_eq!(parse("nbd://[::1]:9//a%20b").unwrap(), tcp("[::1]:9", "/a b"));
         let unix = (Endpoint::Unix("/run/a+b c".into()), "disk".to_owned());
         assert_eq!(parse("nbd+unix:///disk?socket=/run/a+b%20c").unwrap(), unix);
-        for bad in ["nbd:///a", "nbds://a", "nbd://me@a", "nbd://a?tls=1", "nbd+unix:///?socket=here", "nbd+vsock://3"] {
+        for bad in ["nbd:///a", "nbds://a", "nbd://me@a", "nbd://a?tls=1", "nbd+unix:///?socket=here", "nbd+vsock://3"]
+        {
             assert!(is_uri(bad) && matches!(parse(bad), Err(Error::Invalid(_))), "{bad}");
         }
         assert!(!is_uri("nbd/x://disk.raw") && !is_uri("disk.raw"));

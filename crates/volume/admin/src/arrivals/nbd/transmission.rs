@@ -101,12 +101,15 @@ impl Export {
         } else {
             drop(sender);
         }
-        let ended = |_| Error::Failed(format!("NBD: {}", requests.failure.borrow().as_deref().unwrap_or("a reply was cut off")));
+        let ended = |_| {
+            Error::Failed(format!("NBD: {}", requests.failure.borrow().as_deref().unwrap_or("a reply was cut off")))
+        };
         let reply = reply.await.map_err(ended)?;
         match reply.errno {
             None => Ok(reply),
             Some(errno) if errno == Errno::Io as u32 => {
-                Err(BlockError::Damaged { offset: bytes.start, detail: "the NBD server cannot read it".to_owned() }.into())
+                Err(BlockError::Damaged { offset: bytes.start, detail: "the NBD server cannot read it".to_owned() }
+                    .into())
             }
             Some(errno) => Err(Error::Failed(format!("NBD: {}", io::Error::from_raw_os_error(errno as i32)))),
         }
@@ -199,7 +202,12 @@ impl Pending {
         self.data.get_mut(start..).and_then(|rest| rest.get_mut(..len as usize)).ok_or_else(malformed)
     }
 
-    async fn take_chunk(&mut self, reader: &mut (impl AsyncRead + Unpin), kind: u16, context: Option<u32>) -> io::Result<()> {
+    async fn take_chunk(
+        &mut self,
+        reader: &mut (impl AsyncRead + Unpin),
+        kind: u16,
+        context: Option<u32>,
+    ) -> io::Result<()> {
         match (kind, reader.read_u32().await?) {
             (chunk::NONE, 0) => {}
             (chunk::OFFSET_DATA, size @ 9..) => {
