@@ -14,7 +14,7 @@ use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
 use cairn_types::{BLOCK_SIZE_U64, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, Loss, LossCause, Place};
-use cairn_wire::mds::layers::{INDEX_PAGE_SPAN, LAYER_HEADER_OFFSET, LayerState};
+use cairn_wire::mds::layers::{INDEX_PAGE_SPAN, LAYER_HEADER_OFFSET};
 use cairn_wire::mds::{InodeKind, MdsReply};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,6 @@ use crate::storage::versioned::{Cut, DataRole, Layer};
 use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
-use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::projects::{KeyState, LimitedHost, Project, Right};
 use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{CsState, MdsError};

@@ -11,7 +11,6 @@ use crate::storage::versioned::{Cut, DataRole, decode_row};
 use crate::tx::Tx;
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
-use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::projects::Right;
 use cairn_wire::pass::Claim;
 

@@ -203,13 +203,14 @@ impl Filler {
     }
 
     async fn keep_books(&self) -> Result<Infallible, Error> {
-        let checkpoints = async {
-            loop {
-                self.cluster().backend().sleep(CHECKPOINT_EVERY).await;
-                self.checkpoint(None).await?;
-            }
-        };
-        futures::try_join!(checkpoints, self.count()).map(|(never, ())| never)
+        futures::try_join!(self.checkpoint_regularly(), self.count())?.0
+    }
+
+    async fn checkpoint_regularly(&self) -> Result<Infallible, Error> {
+        loop {
+            self.cluster().backend().sleep(CHECKPOINT_EVERY).await;
+            self.checkpoint(None).await?;
+        }
     }
 
     /// Counts the data of the source, for the share and the time left.
