@@ -126,7 +126,8 @@ async fn serve_agent(shared: Rc<Shared>, far: Rc<Far>, config: ClientConfig) {
         Some(Box::pin(std::future::ready(opened)) as Opening)
     };
     let route = || Some(Ipv4Addr::LOCALHOST.into());
-    futures::join!(arrivals::run(&local, &route, &open), cairn_layers::jobs::run_agent(local.cluster.clone()));
+    cairn_env_real::runtime::spawn(cairn_layers::jobs::run_agent(local.cluster.clone()));
+    arrivals::run(&local, &route, &open).await
 }
 
 /// Reads a region. Returns what is wrong with it, or with the list of its extents.
@@ -195,7 +196,7 @@ async fn begin(far: &Far, cluster: &Cluster, has_base: bool) -> Result<LayerId> 
 
 /// Names the source again, which a recovery may have lost.
 async fn direct(cluster: &Cluster, layer: LayerId, limit: u64) -> Result<()> {
-    match cluster.ask(ask::arrivals::Direct { layer, plan: origin().plan(limit) }).await {
+    match cluster.ask(ask::layers::arrivals::Direct { layer, plan: origin().plan(limit) }).await {
         Err(error) if error.is_not_found() => Ok(()),
         outcome => Ok(outcome?),
     }
@@ -237,7 +238,7 @@ impl Sites {
             direct(cluster, layer, COPY_LIMIT).await?;
             inspect_snapshot(&shared, &far, cluster, true).await?;
             direct(cluster, layer, 0).await?;
-            arrivals::wait(cluster, layer, |_| ()).await?;
+            arrivals::wait(cluster, &sites[0].store, layer, |_| ()).await?;
             far.life.set(far.life.get() + 1);
             far.down_until.set(u64::MAX);
             // The merges run meanwhile.

@@ -35,7 +35,7 @@ struct Mount {
 }
 
 async fn mount(shared: Rc<Shared>, machine: &Machine, config: ClientConfig) -> Mount {
-    let backend = ClientBackend::new(connect(&config).await.client).sharing(config, machine.addrs[0].ip());
+    let backend = ClientBackend::new(connect(&config).await.client).sharing(machine.addrs[0].ip());
     let settings = Settings { shared: true, lease_wait_seconds: 60, ..Settings::default() };
     let core = Core::new(Rc::new(backend), Log::silent(), settings, std::sync::mpsc::channel().0);
     core.start_clock();

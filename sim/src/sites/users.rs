@@ -195,7 +195,7 @@ pub(super) async fn run_initiator(shared: Rc<Shared>, portals: Vec<Rc<Portal>>) 
         let path = if below(4) == 0 { below(portals.len() as u64) as usize } else { preferred.get() };
         let is_dead = portals[path].machine.paused_since.get().is_some_and(|at| shared.time.get() - at > PING_TIMEOUT);
         if !is_dead && let Some(reply) = portals[path].send(&shared, op.clone()).await {
-            return Ok::<_, std::convert::Infallible>(reply);
+            return Ok::<_, !>(reply);
         }
         preferred.set((path + 1) % portals.len());
         pause(200).await;

@@ -6,7 +6,6 @@ use cairn_env_real::clock;
 use cairn_service::Handle;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,7 +24,7 @@ struct Latest {
     error: Option<String>,
 }
 
-async fn update(handle: &Handle, latest: &watch::Sender<Latest>) -> Infallible {
+async fn update(handle: &Handle, latest: &watch::Sender<Latest>) -> ! {
     let mut source = Source::default();
     loop {
         match source.fetch(handle).await {
@@ -86,7 +85,7 @@ pub async fn run(handle: &Handle) -> io::Result<()> {
     let (sender, latest) = watch::channel(Latest::default());
     let outcome = tokio::select! {
         outcome = show(&mut terminal, latest) => outcome,
-        never = update(handle, &sender) => match never {},
+        never = update(handle, &sender) => never,
     };
     outcome.and(ratatui::try_restore())
 }

@@ -73,8 +73,15 @@ fn status(disks: u32) -> Status {
     };
     let redundancy = "3:2".parse().unwrap();
     let stripes = Default::default();
-    let allocatable =
-        Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes, compressed: Default::default() });
+    let allocatable = Some(Allocatable {
+        capacity: 10 << 40,
+        free: 6 << 40,
+        redundancy,
+        stripes,
+        compressed: Default::default(),
+        arrivals: 0,
+        arriving_size: 0,
+    });
     Status {
         stat,
         figures,

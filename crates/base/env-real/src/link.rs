@@ -34,7 +34,6 @@ use cairn_wire::pass::HostKey;
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -595,7 +594,7 @@ impl<P: Process + 'static> Inner<P> {
     }
 
     /// Steps the frames of a link until it fails.
-    async fn read_link(&self, link: LinkId, mut read: ReadHalf, mut cutter: Cutter) -> Result<Infallible, LinkError> {
+    async fn read_link(&self, link: LinkId, mut read: ReadHalf, mut cutter: Cutter) -> Result<!, LinkError> {
         self.step_kept(link, &mut cutter)?;
         loop {
             poll_fn(|cx| self.poll_link(cx, link, &mut read, &mut cutter)).await?;

@@ -9,7 +9,6 @@ use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -164,7 +163,7 @@ async fn speak<F, B>(
     F: Future<Output = Response<B>>,
     B: Body<Error: Into<Box<dyn std::error::Error + Send + Sync>>> + 'static,
 {
-    let service = hyper::service::service_fn(move |request| answer(request, client.clone()).map(Ok::<_, Infallible>));
+    let service = hyper::service::service_fn(move |request| answer(request, client.clone()).map(Ok::<_, !>));
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIME_MAX);
     builder.max_headers(HEADERS_MAX).max_header_size(HEADER_SIZE_MAX);

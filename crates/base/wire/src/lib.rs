@@ -31,7 +31,6 @@ pub use process::{DiskIndex, Effects, Event, LinkError, LinkId, NetEffect, NetEv
 
 use postcard::UnexpectedEnd;
 use serde::{Serialize, de::DeserializeOwned};
-use std::convert::Infallible;
 
 /// A control message that is not what its frame kind promises.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,7 +68,7 @@ struct Unpromised<'a>(postcard::de_flavors::Slice<'a>);
 impl<'a> postcard::de_flavors::Flavor<'a> for Unpromised<'a> {
     type Remainder = &'a [u8];
     type PopError = UnexpectedEnd;
-    type FinalizeError = Infallible;
+    type FinalizeError = !;
 
     fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
         self.0.pop()
@@ -84,7 +83,7 @@ impl<'a> postcard::de_flavors::Flavor<'a> for Unpromised<'a> {
         self.0.try_take_n(count)
     }
 
-    fn finalize(self) -> Result<&'a [u8], Infallible> {
+    fn finalize(self) -> Result<&'a [u8], !> {
         self.0.finalize()
     }
 }

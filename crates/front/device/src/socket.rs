@@ -2,7 +2,6 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::convert::Infallible;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
@@ -29,7 +28,7 @@ pub fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &impl Seri
 }
 
 /// Answers each request on a thread, until the future is dropped. `requests` has those in progress.
-pub async fn serve(listener: &UnixListener, requests: &mut JoinSet<io::Result<()>>, handler: Handler) -> Infallible {
+pub async fn serve(listener: &UnixListener, requests: &mut JoinSet<io::Result<()>>, handler: Handler) -> ! {
     loop {
         match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
             Ok(stream) => {

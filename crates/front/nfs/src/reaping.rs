@@ -5,13 +5,12 @@ use crate::records::{CLIENTS, EVICTIONS, file_of};
 use cairn_env_real::runtime;
 use cairn_service::{Backoff, Duty, Handle};
 use futures::future::BoxFuture;
-use std::convert::Infallible;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(30);
 
 /// Runs a [`Reaper`] for as long as it is polled. Any number of processes may do so at once.
-pub fn run_reaper(handle: Handle) -> BoxFuture<'static, Infallible> {
+pub fn run_reaper(handle: Handle) -> BoxFuture<'static, !> {
     Box::pin(async move {
         let duty =
             Duty::new("nfs-reaper", "could not release the locks of stopped NFS servers", Backoff::fixed(PERIOD));

@@ -4,7 +4,7 @@ use crate::backend::{Backend, CallDone, Job, LayersDone, Listening, OpenDone, Ru
 use crate::hand_over::Obstacle;
 use crate::layered::{FileContent, Files};
 use crate::small::{Options, SmallFiles};
-use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
+use cairn_client::{Client, CloseError, LocalClient, SizeRule};
 use cairn_env::Buf;
 use cairn_export::packs::PackReader;
 use cairn_service::{Handle, Store};
@@ -39,17 +39,14 @@ impl Runner for ClientRunner {
 /// As [`ClientRunner`], for a mount that shares open files with others.
 pub struct SharingRunner {
     pub runner: ClientRunner,
-    /// The configuration of that client.
-    pub config: ClientConfig,
     /// The address at which other mounts reach this host.
     pub ip: IpAddr,
 }
 
 impl Runner for SharingRunner {
     fn start(&self, job: Box<dyn FnOnce(Rc<dyn Backend>) + Send>) {
-        let config = self.config.clone();
         let ip = self.ip;
-        self.runner.0.run(move |local| job(Rc::new(ClientBackend::new(local.clone()).sharing(config, ip))));
+        self.runner.0.run(move |local| job(Rc::new(ClientBackend::new(local.clone()).sharing(ip))));
     }
 
     fn run(&self, job: Job) {
@@ -66,7 +63,7 @@ pub struct ClientBackend {
     client: LocalClient,
     files: Rc<Files>,
     handle: OnceCell<Handle>,
-    sharing: Option<(ClientConfig, IpAddr)>,
+    sharing: Option<IpAddr>,
 }
 
 impl ClientBackend {
@@ -77,8 +74,8 @@ impl ClientBackend {
 
     /// The same, sharing open files with other mounts. They reach this host at `ip`.
     #[must_use]
-    pub fn sharing(self, config: ClientConfig, ip: IpAddr) -> Self {
-        Self { sharing: Some((config, ip)), ..self }
+    pub fn sharing(self, ip: IpAddr) -> Self {
+        Self { sharing: Some(ip), ..self }
     }
 
     pub(crate) fn client(&self) -> &LocalClient {
@@ -114,8 +111,8 @@ impl Backend for ClientBackend {
 
     fn listen(&self, mount: u64) -> Listening<'_> {
         Box::pin(async move {
-            let (config, ip) = self.sharing.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-            Links::listen_with_rights(&self.client, mount, *ip).await
+            let ip = self.sharing.ok_or(io::ErrorKind::Unsupported)?;
+            Links::listen_with_rights(&self.client, mount, ip).await
         })
     }
 

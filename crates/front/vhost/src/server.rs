@@ -4,7 +4,6 @@ use crate::disk::Disk;
 use crate::migratable::MigratableVolume;
 use crate::session::Session;
 use futures::future::LocalBoxFuture;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,7 +37,7 @@ pub fn serve(
     disk: Disk,
     volume: Option<Rc<MigratableVolume>>,
     notices: Box<dyn Fn(Notice)>,
-) -> LocalBoxFuture<'static, Infallible> {
+) -> LocalBoxFuture<'static, !> {
     Box::pin(async move {
         let mut next = None;
         let mut dropped = None;

@@ -390,7 +390,7 @@ impl RunningCs {
     }
 
     /// Applies changes of the settings in `dir`, and grows the store with its disk. It never returns.
-    async fn follow(&self, dir: &Path) -> std::convert::Infallible {
+    async fn follow(&self, dir: &Path) -> ! {
         let mut applied = None;
         let mut asked_size = 0;
         let mut warned = None;
@@ -506,7 +506,7 @@ pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
                 },
                 () = &mut asked_to_stop => false,
                 () = running.asked_to_pause(&config.dir) => true,
-                never = running.follow(&config.dir) => match never {},
+                never = running.follow(&config.dir) => never,
             };
             running.stop().await;
             if !pauses {

@@ -96,23 +96,23 @@ impl Agent {
             let open = |origin| arrivals::nbd::open(&origin).or_else(|| cairn_backup::arrivals::open(&local, &origin));
             tokio::select! {
                 biased;
-                never = arrivals::run(&local, &*route, &open) => match never {},
-                never = cairn_ha::host::end_holds(&local) => match never {},
+                never = arrivals::run(&local, &*route, &open) => never,
+                never = cairn_ha::host::end_holds(&local) => never,
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
-                never = cairn_admin::recovered::forget_overtaken(handle.clone()) => match never {},
+                never = cairn_admin::recovered::forget_overtaken(handle.clone()) => never,
                 () = cairn_admin::billing::VOLUMES.run(&local) => {}
                 () = cairn_customers::usage::PROJECTS.run(&local) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
-                never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},
-                never = cairn_nfs::run_reaper(handle.clone()) => match never {},
+                never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => never,
+                never = cairn_nfs::run_reaper(handle.clone()) => never,
                 () = host.run(&local, &*route, forget) => {}
-                never = attachments::serve(&handle, &name, Executor::Agent, &*command) => match never {},
-                never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
-                never = cairn_backup::run(local.clone(), config) => match never {},
-                never = cairn_backup::metadata_duty::run(&local, &backups) => match never {},
+                never = attachments::serve(&handle, &name, Executor::Agent, &*command) => never,
+                never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => never,
+                never = cairn_backup::run(local.clone(), config) => never,
+                never = cairn_backup::metadata_duty::run(&local, &backups) => never,
                 () = jobs::run(&local.cluster) => {}
-                never = duty::publish(handle.store(), "agent") => match never {},
+                never = duty::publish(handle.store(), "agent") => never,
             }
         })
     }

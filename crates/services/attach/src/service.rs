@@ -17,7 +17,6 @@ use cairn_service::{Backoff, Batch, Duty, Handle, Local, duty};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixListener;
@@ -61,9 +60,9 @@ pub async fn serve(
         biased;
         () = stop => false,
         _ = workers.next() => true,
-        never = sweep(&table, on_ready) => match never {},
-        never = answer(&table, &config, listener) => match never {},
-        never = run_duties(&table, &config, &threads[0]) => match never {},
+        never = sweep(&table, on_ready) => never,
+        never = answer(&table, &config, listener) => never,
+        never = run_duties(&table, &config, &threads[0]) => never,
     };
     table.close();
     let mut stopped = Ok(());
@@ -121,7 +120,7 @@ fn listen(config: &Config) -> Result<UnixListener> {
     listen().with_context(|| format!("listen on {}", path.display()))
 }
 
-async fn answer(table: &Arc<Table>, config: &Config, listener: UnixListener) -> Infallible {
+async fn answer(table: &Arc<Table>, config: &Config, listener: UnixListener) -> ! {
     let table = Arc::clone(table);
     let describe_error = config.describe_error;
     let handler = move |text: &str| {
@@ -136,7 +135,7 @@ async fn answer(table: &Arc<Table>, config: &Config, listener: UnixListener) -> 
     socket::serve(&listener, &mut JoinSet::new(), Arc::new(handler)).await
 }
 
-async fn sweep(table: &Arc<Table>, on_ready: fn()) -> Infallible {
+async fn sweep(table: &Arc<Table>, on_ready: fn()) -> ! {
     let duty = Duty::new("attach-volumes", "attachments have errors", Backoff::fixed(SWEEP_PERIOD));
     let mut is_ready = false;
     loop {
@@ -163,7 +162,7 @@ async fn sweep(table: &Arc<Table>, on_ready: fn()) -> Infallible {
     }
 }
 
-async fn run_duties(table: &Arc<Table>, config: &Config, handle: &Handle) -> Infallible {
+async fn run_duties(table: &Arc<Table>, config: &Config, handle: &Handle) -> ! {
     let store = handle.store();
     let forgetting = Duty::new("attach-forget", "could not remove a fenced attachment", Backoff::fixed(RETRY_PAUSE));
     let releasing = Duty::new("attach-claims", "could not release a claim", Backoff::fixed(FORGET_PERIOD));

@@ -139,7 +139,7 @@ pub async fn serve(mut config: Config, id: &str, mut signal: LocalBoxFuture<'_, 
         biased;
         outcome = runner.run(Barrier::default().join()) => outcome,
         outcome = restart => outcome,
-        never = worker.watch() => match never {},
+        never = worker.watch() => never,
     };
     worker.close().await;
     let closed = client.close().await;

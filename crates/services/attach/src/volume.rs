@@ -12,7 +12,6 @@ use cairn_vhost::MigratableVolume;
 use cairn_wire::mds::layers::ChainOf;
 use futures::future::LocalBoxFuture;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -111,10 +110,7 @@ pub(crate) async fn without_limits<T>(waive: impl Fn(), work: impl Future<Output
     tokio::select! {
         biased;
         done = work => done,
-        never = waiving => {
-            let never: Infallible = never;
-            match never {}
-        }
+        never = waiving => never,
     }
 }
 

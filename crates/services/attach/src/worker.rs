@@ -11,7 +11,6 @@ use cairn_nbd::SocketAccess;
 use cairn_records::attachments::{Fence, fence_key};
 use cairn_service::{Backoff, Duty, Local};
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::fs::File;
 use std::net::IpAddr;
 use std::process::Command;
@@ -119,7 +118,7 @@ impl Worker {
     }
 
     /// Ticks, and follows the fences. It runs on the thread of the session, which ends if the thread hangs.
-    pub async fn watch(&self) -> Infallible {
+    pub async fn watch(&self) -> ! {
         let ticking = async {
             loop {
                 tokio::time::sleep(TICK).await;
@@ -158,7 +157,7 @@ impl Worker {
             biased;
             () = accepting => {}
             _ = cairn_access::revoked(&self.session.site.local.client) => {}
-            never = self.watch() => match never {},
+            never = self.watch() => never,
         }
         drop(jobs);
         self.stop();

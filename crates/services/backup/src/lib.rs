@@ -63,7 +63,7 @@ pub const PREFIX: &str = "backup/";
 /// Schedules and runs backup jobs for as long as it is polled. A cluster without backups causes it no work.
 /// `config` is that of the client of `local`.
 #[cairn_macros::boxed]
-pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) -> std::convert::Infallible {
+pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) -> ! {
     tokio::select! {
         never = Box::pin(scheduler::run(&local)) => never,
         never = Box::pin(worker::run(&local, config)) => never,

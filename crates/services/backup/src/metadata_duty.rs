@@ -8,7 +8,6 @@ use cairn_mds::repository::FREE_ADVISED;
 use cairn_service::{Backoff, Duty, Handle};
 use cairn_stdx::ColdSort;
 use cairn_types::format_size;
-use std::convert::Infallible;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -25,7 +24,7 @@ const KEPT_MIN: usize = 2;
 
 /// Keeps the backups in `dir` current for as long as it is polled. After a failure, another agent takes over.
 #[boxed]
-pub async fn run(local: &Local, dir: &Path) -> Infallible {
+pub async fn run(local: &Local, dir: &Path) -> ! {
     let handle = Handle::attach(&local.client, &local.cluster);
     let duty = Duty::new(NAME, "could not back up the metadata", BACKOFF).with_step_limit(STEP_TIME_MAX);
     duty.run(|| lead(local, &handle, &duty, dir)).await

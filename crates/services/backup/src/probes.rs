@@ -9,7 +9,6 @@ use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store};
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use utoipa::ToSchema;
@@ -84,13 +83,13 @@ pub async fn check(local: &Local, target: &str) -> Result<TargetCheck> {
 }
 
 /// The part of an agent that answers.
-pub(crate) async fn run(local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local) -> ! {
     let duty = Duty::new("backup-probes", "could not try a backup target", Backoff::fixed(Duration::from_secs(1)));
     let agent = cairn_records::new_id();
     duty.run(|| follow(local, &duty, &agent)).await
 }
 
-async fn follow(local: &Local, duty: &Duty, agent: &str) -> Result<Infallible> {
+async fn follow(local: &Local, duty: &Duty, agent: &str) -> Result<!> {
     let handle = Handle::attach(&local.client, &local.cluster);
     let mut changes = handle.subscribe_keys(&[PREFIX]).await?;
     let store = handle.store();

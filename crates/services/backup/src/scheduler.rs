@@ -20,7 +20,6 @@ use cairn_wire::mds::VolumeInfo;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -144,12 +143,12 @@ impl Entry for Scheduled {
     }
 }
 
-pub(crate) async fn run(local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local) -> ! {
     let duty = Duty::new("backup-schedule", "could not schedule the backups", BACKOFF).uninterruptible();
     duty.run(|| follow(local, &duty)).await
 }
 
-async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
+async fn follow(local: &Local, duty: &Duty) -> Result<!> {
     let handle = Handle::attach(&local.client, &local.cluster);
     let mut changes = handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX);
     let store = &handle.store();

@@ -15,7 +15,6 @@ use cairn_types::Timestamp;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -182,7 +181,7 @@ async fn newest_whole(repository: &Repository, ids: &[BackupId]) -> Result<Optio
 }
 
 /// The part of an agent that keeps the stored surveys current.
-pub(crate) async fn run(local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local) -> ! {
     let duty = Duty::new("backup-survey", "could not survey the backup targets", Backoff::fixed(REST_MIN));
     duty.run(|| follow_targets(local, &duty)).await
 }
@@ -200,7 +199,7 @@ async fn follow_targets(local: &Local, duty: &Duty) -> Result<()> {
 }
 
 /// Every agent does this, because any of them may lack the mount. It passes if another has been there since.
-async fn follow(local: &Local, handle: &Handle, target: &str) -> Result<Infallible> {
+async fn follow(local: &Local, handle: &Handle, target: &str) -> Result<!> {
     let store = handle.store();
     let mut changes = handle.subscribe_keys(&[FINISHED]).await?;
     let mut age_max = Duration::ZERO;

@@ -15,7 +15,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -45,7 +44,7 @@ struct Worker {
     ended: Notify,
 }
 
-pub(crate) async fn run(local: &Local, config: ClientConfig) -> Infallible {
+pub(crate) async fn run(local: &Local, config: ClientConfig) -> ! {
     let (running, missing_keys, pauses, ended) = Default::default();
     let duty = Duty::new("backup-jobs", "could not run the backup jobs", Backoff::fixed(TICK)).uninterruptible();
     let store = crate::store(local);
@@ -84,7 +83,7 @@ fn has_room(running: &BTreeMap<u64, (Kind, String)>, kind: Kind, target: &str) -
 }
 
 impl Worker {
-    async fn follow(&self, claimed: &mpsc::UnboundedSender<Attempt>) -> Result<Infallible> {
+    async fn follow(&self, claimed: &mpsc::UnboundedSender<Attempt>) -> Result<!> {
         let handle = Handle::attach(&self.local.client, &self.local.cluster);
         let mut changes = handle.subscribe_keys(&[backup_jobs::PREFIX]).await?;
         loop {

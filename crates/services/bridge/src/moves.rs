@@ -14,7 +14,7 @@ pub use cairn_records::moves::{Move, MoveState};
 pub(crate) use cairn_records::moves::{PREFIX, key};
 use cairn_service::{Batch, Store};
 use cairn_types::{GlobalId, VolumeId};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// In the description that starts a move, the id from which the volume's world-wide name derives. Hosts find a disk by
@@ -135,4 +135,16 @@ pub async fn cancel_job(local: &cairn_admin::Local, id: u64) -> Result<jobs::Job
     };
     cancel(&Site::new(local), &volume.0.to_string()).await?;
     jobs::get(&local.cluster, id).await
+}
+
+/// The protected snapshot from which a volume arrives in the peer. It exists from the switch to the end of the move.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Loan {
+    pub layer: u64,
+}
+
+impl cairn_service::Record for Loan {}
+
+pub(crate) fn loan_key(volume: VolumeId) -> String {
+    format!("bridge/lent/{}", volume.0)
 }

@@ -2,6 +2,7 @@
 
 pub(crate) use cairn_peer::peers::{Identity, PEERS, Peer, all, name_of, peer_key};
 
+use crate::moves;
 use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
 use crate::net::tls::{RELEASE, sha256};
@@ -18,7 +19,7 @@ use cairn_peer::peers::ADDRESSES_MAX;
 use cairn_policy::peer_name_key;
 use cairn_service::Stored;
 use cairn_service::{Batch, Record, Store};
-use cairn_types::Timestamp;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -418,19 +419,30 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
 
 /// Revokes a peer at once, whether it is reachable or not. Replicas stay on both sides. Returns a note for the user.
 #[boxed]
-pub async fn remove(site: &Site, name: &str) -> Result<Option<String>> {
+pub async fn remove(site: &Site, name: &str, is_forced: bool) -> Result<Option<String>> {
     let peer = site.peer_named(name).await?;
-    for info in site.cluster.arrivals().await?.iter().filter(|info| info.arrival.plan.remedy != Remedy::Fail) {
-        if matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { fingerprint, .. }) if fingerprint == peer.fingerprint)
-        {
-            let name = &info.name;
-            return Err(Error::Used(format!(
-                "{name} is arriving from it; wait, or run `cairn arrival give-up {name}`"
-            )));
-        }
+    if !is_forced {
+        check_nothing_arrives(site, &peer).await?;
     }
     site.forget(&peer).await?;
     Ok(site.notify(&peer, Request::Leave).await)
+}
+
+async fn check_nothing_arrives(site: &Site, peer: &Peer) -> Result<()> {
+    let used =
+        |name: &str, way: &str| Err(Error::Used(format!("{name} is still arriving {way}; wait, or use --force")));
+    for info in site.cluster.arrivals().await?.iter().filter(|info| info.arrival.plan.remedy != Remedy::Fail) {
+        if matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { fingerprint, .. }) if fingerprint == peer.fingerprint)
+        {
+            return used(&info.name, "from it");
+        }
+    }
+    for record in moves::list(&site.store).await?.iter().filter(|it| it.fingerprint == peer.fingerprint) {
+        if site.store.get::<moves::Loan>(&moves::loan_key(VolumeId(record.volume_id))).await?.is_some() {
+            return used(&record.volume, "there");
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use prost::Message;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -102,10 +101,10 @@ struct Routes(Arc<Router>);
 
 impl Service<http::Request<Body>> for Routes {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

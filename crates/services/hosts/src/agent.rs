@@ -114,7 +114,7 @@ impl Agent {
         duty: &Duty,
         route: &dyn Fn() -> Option<IpAddr>,
         forget: &impl AsyncFn(Kind) -> Result<()>,
-    ) -> Result<std::convert::Infallible> {
+    ) -> Result<!> {
         let store = handle.store();
         let mut changes = handle.subscribe_keys(&[REQUESTS, services::PREFIX, KNOWN]).await?;
         let own = [services::PREFIX, KNOWN].map(|prefix| format!("{prefix}{}", self.host_id));

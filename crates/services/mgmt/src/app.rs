@@ -185,7 +185,7 @@ pub async fn serve_behind(
     let outcome = tokio::select! {
         error = cache::follow(&app, changes) => Err(error.into()),
         () = clean_up(&app) => Ok(()),
-        never = cairn_service::duty::publish(app.store.clone(), "mgmt") => match never {},
+        never = cairn_service::duty::publish(app.store.clone(), "mgmt") => never,
         () = stop => Ok(()),
     };
     app.stop.send_replace(true);
@@ -206,10 +206,10 @@ async fn clean_up(core: &Core) {
     let restores = restores.uninterruptible();
     let sweep_restores = || core.handle.run(async |local: Local| cairn_admin::directory_snapshots::sweep(&local).await);
     tokio::select! {
-        never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => match never {},
-        never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.handle, &core.store)) => match never {},
-        never = images.every(SWEEP_PERIOD, sweep) => match never {},
-        never = restores.every(SWEEP_PERIOD, sweep_restores) => match never {},
+        never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => never,
+        never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.handle, &core.store)) => never,
+        never = images.every(SWEEP_PERIOD, sweep) => never,
+        never = restores.every(SWEEP_PERIOD, sweep_restores) => never,
     }
 }
 

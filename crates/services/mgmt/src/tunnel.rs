@@ -49,7 +49,7 @@ struct Tunnel {
 pub(crate) async fn run(app: App, router: Router) {
     let duty = Duty::new("tunnel", "the tunnel to the manager", Backoff::fixed(RETRY_PAUSE));
     tokio::select! {
-        never = duty.run(|| follow_registration(&app, &router, &duty)) => match never {},
+        never = duty.run(|| follow_registration(&app, &router, &duty)) => never,
         () = app.stopping() => {}
     }
 }

@@ -52,7 +52,7 @@ pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
         Ok::<_, cairn_service::Error>(())
     };
     tokio::select! {
-        never = duty.every(UPKEEP_EVERY, upkeep) => match never {},
+        never = duty.every(UPKEEP_EVERY, upkeep) => never,
         () = cairn_mgmt::http::server::serve(server, router, Arc::default(), std::future::pending().boxed()) => {}
         () = serve_links(&manager, arrivals) => {}
     }

@@ -13,7 +13,6 @@ use cairn_wire::envelope;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -139,12 +138,12 @@ pub async fn stopped(store: &Store) -> Result<Vec<Stopped>> {
 /// Deletes the records of what is left out. Otherwise a user who is created again and then deleted would be listed
 /// once more, and could be resumed with the password of the backup.
 #[boxed]
-pub async fn forget_overtaken(handle: Handle) -> Infallible {
+pub async fn forget_overtaken(handle: Handle) -> ! {
     let duty = Duty::new("stopped-permissions", "could not forget stopped permissions", Backoff::fixed(RETRY_PAUSE));
     duty.run(|| follow(&handle, &duty)).await
 }
 
-async fn follow(handle: &Handle, duty: &Duty) -> Result<Infallible> {
+async fn follow(handle: &Handle, duty: &Duty) -> Result<!> {
     let store = handle.store();
     let prefixes = Vec::from_iter(KINDS.iter().map(|kind| kind.prefix));
     let mut changes = None;

@@ -17,10 +17,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::{Rc, Weak};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot, watch};
 
-/// A filler that takes longer may be frozen, and have a successor.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+/// A filler that is silent for this long is probed. If it stays so for as long again, it may have a successor.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// The requests for one layer that are at its source, and that are accepted in all. Readers repeat the others.
+const RUNNING_MAX: usize = 64;
+const ACCEPTED_MAX: usize = 4096;
 
 /// Stops the links when it is dropped.
 struct Owned(Links);
@@ -102,16 +105,28 @@ impl Connections {
             connection.link
         };
         let answer_count = || self.open.borrow().get(&address).filter(|it| it.link == link).map(|it| it.answer_count);
+        let mut has_probed = false;
         loop {
             let before = answer_count();
-            if let Ok(frame) = timeout(ANSWER_TIME_MAX, &mut answer).await {
+            if let Ok(frame) = timeout(SILENCE_MAX, &mut answer).await {
                 return frame.ok();
             }
-            if answer_count() == before {
+            if answer_count() != before {
+                has_probed = false;
+            } else if !std::mem::replace(&mut has_probed, true) {
+                self.probe(address, request);
+            } else {
                 self.open.borrow_mut().retain(|_, connection| connection.link != link);
                 self.links.0.close(link);
                 return None;
             }
+        }
+    }
+
+    /// Without its ticket a request is refused at once, however slow the source is.
+    fn probe(&self, address: SocketAddr, request: FetchRequest) {
+        if let Some(connection) = self.open.borrow().get(&address).filter(|connection| connection.is_up) {
+            self.links.0.send(connection.link, u64::MAX, &FetchRequest { ticket: [0; 16], ..request }, Buf::default());
         }
     }
 
@@ -139,7 +154,31 @@ impl Connections {
 /// The side of the fillers of one process.
 pub struct Listener {
     links: Owned,
-    fillers: RefCell<BTreeMap<LayerId, (Server, Weak<Filler>)>>,
+    fillers: RefCell<BTreeMap<LayerId, Rc<Served>>>,
+}
+
+/// Each accepted request has a reference to it.
+struct Served {
+    server: Server,
+    filler: Weak<Filler>,
+    turns: Semaphore,
+    end: watch::Receiver<()>,
+}
+
+impl Served {
+    /// None when the filler has ended.
+    async fn answer(&self, op: BlockOp) -> Option<BlockResult> {
+        let mut end = self.end.clone();
+        let answer = async {
+            let _turn = self.turns.acquire().await.ok()?;
+            Some(self.filler.upgrade()?.answer(op).await)
+        };
+        tokio::select! {
+            biased;
+            _ = end.changed() => None,
+            answer = answer => answer,
+        }
+    }
 }
 
 impl Listener {
@@ -165,21 +204,32 @@ impl Listener {
         Server { address: self.links.0.addr, ticket: cairn_env_real::random_bytes() }
     }
 
-    /// Passes the reads that name the ticket of `server` on to `filler`, for as long as that exists.
-    pub fn serve(&self, layer: LayerId, server: Server, filler: &Rc<Filler>) {
+    /// Passes the reads that name the ticket of `server` on to `filler`, until the result is dropped.
+    #[must_use]
+    pub fn serve(&self, layer: LayerId, server: Server, filler: &Rc<Filler>) -> watch::Sender<()> {
+        let (serving, end) = watch::channel(());
         let mut fillers = self.fillers.borrow_mut();
-        fillers.retain(|_, (_, filler)| filler.strong_count() > 0);
-        fillers.insert(layer, (server, Rc::downgrade(filler)));
+        fillers.retain(|_, served| served.filler.strong_count() > 0);
+        fillers.insert(
+            layer,
+            Rc::new(Served { server, filler: Rc::downgrade(filler), turns: Semaphore::new(RUNNING_MAX), end }),
+        );
+        serving
     }
 
     async fn answer(&self, link: LinkId, frame: Frame) {
         let Ok(FetchRequest { layer, ticket, action }) = cairn_wire::decode("fetch", &frame.prefix) else {
             return self.links.0.close(link);
         };
-        let filler = self.fillers.borrow().get(&layer).filter(|it| it.0.ticket == ticket).and_then(|it| it.1.upgrade());
-        let outcome = match (filler, Action::decode(action, Buf::default(), false, FRAME_PAYLOAD_MAX)) {
-            (Some(filler), Some(Action::Block(op))) => filler.answer(op).await.map(Output::Block).map_err(Into::into),
-            _ => Err(UnitError::Unavailable("this process does not fill that layer".to_owned())),
+        let accepts = |served: &&Rc<Served>| served.server.ticket == ticket && Rc::strong_count(served) <= ACCEPTED_MAX;
+        let served = self.fillers.borrow().get(&layer).filter(accepts).cloned();
+        let outcome = match (served, Action::decode(action, Buf::default(), false, FRAME_PAYLOAD_MAX)) {
+            (Some(served), Some(Action::Block(op))) => served.answer(op).await,
+            _ => None,
+        };
+        let outcome = match outcome {
+            Some(outcome) => outcome.map(Output::Block).map_err(Into::into),
+            None => Err(UnitError::Unavailable("this process does not serve that layer now".to_owned())),
         };
         let (answer, pieces) = ForwardAnswer::encode(outcome);
         let (answer, payload) = answer.seal(&pieces);

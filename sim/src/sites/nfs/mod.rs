@@ -116,7 +116,7 @@ impl Scene<'_> {
                 sites.rng.below(40_000) as i64 - 20_000,
                 skew as i64 - CLOCK_SKEW_MAX as i64,
             );
-            nodes.into_iter().for_each(|node| sites.world.share_clock(nodes[0], node));
+            nodes.iter().for_each(|node| sites.world.share_clock(nodes[0], *node));
         }
     }
 

@@ -20,7 +20,7 @@ use std::rc::Rc;
 const CALLER: Caller = Caller::Thread(0);
 
 pub(super) async fn start(machine: &Machine, config: ClientConfig, shared: bool) -> Rc<Core> {
-    let backend = ClientBackend::new(connect(&config).await.client).sharing(config, machine.addrs[0].ip());
+    let backend = ClientBackend::new(connect(&config).await.client).sharing(machine.addrs[0].ip());
     let backend = SmallFiles::over(backend, Options { log: Log::silent(), ..Options::default() });
     let settings = Settings { shared, lease_wait_seconds: 600, ..Settings::default() };
     let core = Core::new(backend, Log::silent(), settings, std::sync::mpsc::channel().0);

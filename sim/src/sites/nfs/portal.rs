@@ -33,7 +33,7 @@ impl Portal {
     pub async fn serve(self: Rc<Self>, index: usize, machine: Rc<Machine>, config: ClientConfig) {
         let local = connect(&config).await;
         let handle = Handle::attach(&local.client, &local.cluster);
-        let backend = Rc::new(ClientBackend::new(local.client).sharing(config, machine.addrs[0].ip()));
+        let backend = Rc::new(ClientBackend::new(local.client).sharing(machine.addrs[0].ip()));
         // A real one would exit, and be restarted.
         let Ok(mut server) = Server::start_named(&handle, backend, PORT_DEFAULT, "portal").await else { return };
         let endpoint = server.endpoint();

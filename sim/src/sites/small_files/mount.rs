@@ -79,7 +79,7 @@ impl Mount {
         notices: mpsc::Sender<Notice>,
     ) -> Self {
         let started = shared.time.get();
-        let backend = ClientBackend::new(connect(&config).await.client).sharing(config, machine.addrs[0].ip());
+        let backend = ClientBackend::new(connect(&config).await.client).sharing(machine.addrs[0].ip());
         let backend =
             SmallFiles::over(backend, Options { async_metadata: is_async, log: Log::silent(), ..Options::default() });
         let settings = Settings { lease_wait_seconds: 600, ..Settings::default() };

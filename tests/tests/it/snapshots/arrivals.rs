@@ -103,7 +103,9 @@ fn an_import_is_written_and_read_while_it_arrives_through_kills_of_all_that_take
     wait_for_health(&cluster, "vm", "stranded");
     disk.write(12 * MIB, 8 * KIB);
     let source = Source::start(&other, port, &["--read-only"]);
-    wait_for_arrival(&cluster, "the other disk is refused", |arrival| arrival["error"].to_string().contains("has changed"));
+    wait_for_arrival(&cluster, "the other disk is refused", |arrival| {
+        arrival["error"].to_string().contains("has changed")
+    });
     done(&cluster, "arrival give-up vm --yes");
     disk.nbd.read_at(&mut [0; 4096], 20 * MIB as u64).expect_err("it has not arrived");
     drop(source);

@@ -81,7 +81,7 @@ pub fn run(context: &Context, command: &ArrivalCommand) -> Result<Report> {
             for info in local.cluster.arrivals().await?.iter().filter(|info| info.readers.contains(&id)) {
                 wait(local, info.layer, *progress).await?;
             }
-            eprintln!("volume {} is whole, and needs no source", escape(volume));
+            eprintln!("volume {} needs no source any more", escape(volume));
             Ok(Report::done())
         }),
         ArrivalCommand::Resume { name, source, copy_limit } => context.with_local(async |local| {
@@ -102,7 +102,7 @@ pub fn run(context: &Context, command: &ArrivalCommand) -> Result<Report> {
                 _ => (Loss::Source, format!("{missing} cannot be read until the arrival is resumed")),
             };
             confirm::require(*yes, &effect)?;
-            context.with_local(async |local| Ok(arrivals::give_up(&local.cluster, &info, loss).await?))?;
+            context.with_local(async |local| Ok(arrivals::give_up(local, &info, loss).await?))?;
             eprintln!("{effect}");
             Ok(Report::done())
         }
@@ -121,7 +121,8 @@ pub(super) async fn wait(local: &Local, layer: LayerId, has_lines: bool) -> Resu
         let step = if arrival.total_bytes.is_some() { "arriving" } else { "counting" };
         meter.show(Progress { step, done: arrival.done_bytes, total: arrival.total_bytes });
     };
-    Ok(arrivals::wait(&local.cluster, layer, show).await?)
+    let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
+    Ok(arrivals::wait(&local.cluster, &store, layer, show).await?)
 }
 
 fn time_left(arrival: &Arrival) -> Option<String> {

@@ -73,6 +73,9 @@ pub enum PeerCommand {
     Delete {
         /// Name of the peer.
         name: String,
+        /// Goes ahead although a moved volume has not arrived. Its reads then wait.
+        #[arg(long)]
+        force: bool,
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]
         yes: bool,
@@ -204,9 +207,9 @@ pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
             let change = PeerChange { bandwidth_limit: *bandwidth_limit };
             Ok(Report::row(with_site(context, async |site| peers::set(site, name, change).await)?, header, row))
         }
-        PeerCommand::Delete { name, yes } => {
+        PeerCommand::Delete { name, force, yes } => {
             cairn_command::confirm::on_terminal(*yes, &format!("this ends all exports and replications to {name}"))?;
-            with_site(context, async |site| peers::remove(site, name).await).map(noted)
+            with_site(context, async |site| peers::remove(site, name, *force).await).map(noted)
         }
     }
 }

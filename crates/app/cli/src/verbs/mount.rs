@@ -261,23 +261,20 @@ fn is_abandoned() -> bool {
     std::env::var(BACKGROUND).is_ok_and(|parent| parent != std::os::unix::process::parent_id().to_string())
 }
 
-fn start_runner(context: &Context, client: Client) -> Result<Arc<dyn Runner>> {
+fn start_runner(context: &Context, client: Client) -> Arc<dyn Runner> {
     let runner = ClientRunner(client);
     match context.own_ip() {
-        Ok(ip) => {
-            let config = context.client_config(SessionKind::Client, "mount")?;
-            Ok(Arc::new(SharingRunner { runner, config, ip }))
-        }
+        Ok(ip) => Arc::new(SharingRunner { runner, ip }),
         Err(error) => {
             eprintln!("note: this mount cannot share open files with others: {error:#}");
-            Ok(Arc::new(runner))
+            Arc::new(runner)
         }
     }
 }
 
 fn serve_until_unmounted(context: &Context, options: &MountOptions, predecessor: Option<Predecessor>) -> Result<()> {
     cairn_target::ForwardPorts::of_process()?;
-    let runner = start_runner(context, connect(context, options)?)?;
+    let runner = start_runner(context, connect(context, options))?;
     let is_new = predecessor.is_none();
     let requests = cairn_handover::listen(cairn_fuse::mount::hand_over::FORMAT, &options.cluster);
     // Whoever sees the mount may stop it at once.

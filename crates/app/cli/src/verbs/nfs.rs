@@ -132,8 +132,8 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
     let host_id = context.host()?.to_string();
     let name_at = |address| name.clone().unwrap_or_else(|| default_name(&host_name(), &host_id, address));
     cairn_target::ForwardPorts::of_process()?;
-    block_on_config(config.clone(), async |client| {
-        let backend = ClientBackend::new(client.clone()).sharing(config, own_ip);
+    block_on_config(config, async |client| {
+        let backend = ClientBackend::new(client.clone()).sharing(own_ip);
         serve(client, backend, &addresses, allow_group.users(), name_at).await.map(Report::from)
     })
 }

@@ -32,7 +32,7 @@ pub struct PolicyScheduleArgs {
 }
 
 /// The hour may lack its leading zero.
-fn time_of_day(text: &str) -> Result<String, std::convert::Infallible> {
+fn time_of_day(text: &str) -> Result<String, !> {
     Ok(if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() })
 }
 

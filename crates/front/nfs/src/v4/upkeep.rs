@@ -8,7 +8,6 @@ use crate::server::State;
 use cairn_env_real::{random_bytes, runtime};
 use cairn_service::{Backoff, Change, Duty, Error, Handle, Subscription};
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -64,14 +63,14 @@ impl Upkeep {
         tokio::select! {
             biased;
             () = follow => {}
-            never = role.count_seconds(server) => match never {},
-            never = role.work(service) => match never {},
+            never = role.count_seconds(server) => never,
+            never = role.work(service) => never,
         }
     }
 }
 
 impl Role {
-    async fn count_seconds(&self, server: &State) -> Infallible {
+    async fn count_seconds(&self, server: &State) -> ! {
         let service = &server.v4;
         let admits = |export, address| server.exports.borrow().get(&export).is_some_and(|known| known.admits(address));
         loop {
@@ -88,7 +87,7 @@ impl Role {
         }
     }
 
-    async fn work(&self, service: &Service) -> Infallible {
+    async fn work(&self, service: &Service) -> ! {
         let context = "cannot serve NFS version 4, which only one server of a name does at a time";
         let leading = Duty::new("nfs-takeover", context, Backoff::fixed(SECOND)).with_step_limit(TAKEOVER_TIME_MAX);
         let saving = Duty::new("nfs-locks", "cannot store the locks of NFS clients", Backoff::fixed(SECOND));

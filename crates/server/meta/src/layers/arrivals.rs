@@ -136,6 +136,16 @@ impl LayerHandler<'_> {
         Ok(MdsReply::Done)
     }
 
+    pub(super) fn clear_abandoned_arrivals(&mut self) {
+        for (key, row) in self.tx.kv().scan_table(keys::ARRIVAL, ARRIVALS_MAX) {
+            let old: Arrival = decode_row(&row);
+            if old.filler.is_some_and(|filler| !sessions::session_alive(&self.sessions, filler)) {
+                let error = old.error.or_else(|| Some("the agent or bridge that copied it has ended".to_owned()));
+                self.offer_arrival(LayerId(keys::number(&key, 1)), Arrival { error, ..old });
+            }
+        }
+    }
+
     fn filled_by(&self, client: ClientId, id: LayerId) -> Result<Arrival, MdsError> {
         let arrival = arrival(self.tx, &self.sessions, id)?;
         if arrival.filler == Some(client) { Ok(arrival) } else { Err(merge::changed()) }

@@ -207,10 +207,11 @@ impl LayerHandler<'_> {
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
     }
 
-    /// Ends the cuts and receives of sessions that are gone.
+    /// Ends the cuts, receives and claims of arrivals of sessions that are gone.
     pub(crate) fn clear_abandoned(&mut self) {
         self.clear_abandoned_cuts();
         self.clear_abandoned_receives();
+        self.clear_abandoned_arrivals();
     }
 }
 

@@ -41,8 +41,8 @@ impl Recovery<'_> {
         let mut records = Vec::new();
         for id in layers.iter().filter(|(_, layer)| layer.state.cursor().is_some()).map(|(id, _)| *id) {
             let plan = self.meta.tx.row::<Arrival>(&arrivals::key(id)).map_or_else(Plan::default, |old| old.plan);
-            let error =
-                plan.source.is_empty().then(|| "the recovery of the metadata did not find its source".to_owned());
+            let effect = if plan.source.is_empty() { "did not find its source" } else { "has interrupted it" };
+            let error = Some(format!("the recovery of the metadata {effect}"));
             let created = self.options.wall_ns;
             records.push((
                 id,

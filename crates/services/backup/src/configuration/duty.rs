@@ -12,7 +12,6 @@ use cairn_admin::locks::Mark;
 use cairn_records::backups::TARGETS;
 use cairn_service::{Backoff, Batch, Duty, Handle, Store};
 use futures::FutureExt;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,7 +27,7 @@ const REST_FACTOR: u32 = 10;
 const REST_MIN: Duration = Duration::from_millis(200);
 const REST_MAX: Duration = Duration::from_secs(10);
 
-pub(crate) async fn run(local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local) -> ! {
     let backoff = Backoff::fixed(Duration::from_secs(1));
     let duty = Duty::new("backup-configuration", "could not back up the configuration", backoff);
     duty.run(|| follow_targets(local, &duty)).await
@@ -63,7 +62,7 @@ struct Saved {
 }
 
 impl Writer<'_> {
-    async fn follow(mut self, handle: &Handle) -> Result<Infallible> {
+    async fn follow(mut self, handle: &Handle) -> Result<!> {
         let mut changes = handle.subscribe_keys(&TRIGGERS).await?;
         let claim = format!("{CLAIMS}{}", self.target.name);
         loop {

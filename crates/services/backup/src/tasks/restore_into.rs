@@ -122,6 +122,7 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
             State::Copying => tokio::time::sleep(POLL_EVERY).await,
         }
     }
+    arrivals::check_whole(&crate::store(local), layer).await?;
     local.cluster.chain(ChainOf::Layer(layer)).await?;
     attempt.save(total, total, &checkpoint).await
 }

@@ -144,8 +144,8 @@ impl Bridge {
         }
         let needs_peer = |info: &cairn_admin::arrivals::ArrivalInfo| match Origin::of(&info.arrival.plan) {
             Some(Origin::Peer { fingerprint, global_id: id, .. }) => fingerprint == peer.fingerprint && id == global_id,
-            // After a recovery, the operator may be serving the peer's snapshot by NBD.
-            _ => tracked.as_ref().is_some_and(|it| it.id() == info.volume),
+            // A recovery may have lost the source, and the volume's record too.
+            _ => tracked.as_ref().is_none_or(|it| it.id() == info.volume),
         };
         Ok(self
             .site

@@ -2,7 +2,7 @@
 
 use super::Bridge;
 use super::inbound::not_shared;
-use crate::moves;
+use crate::moves::{self, Loan, loan_key};
 use crate::net::link::Link;
 use crate::net::message::{Failure, Fetch, Reply, Request};
 use crate::peers::Peer;
@@ -14,12 +14,11 @@ use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockReply};
 use cairn_env_real::runtime::sleep;
 use cairn_export::Volume;
 use cairn_layers::admin::Diff;
-use cairn_service::{Batch, Record};
+use cairn_service::Batch;
 use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use cairn_wire::mds::safeguards::protection_key;
 use futures::TryStreamExt;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const FETCHES_IN_FLIGHT_MAX: usize = 64;
@@ -30,18 +29,6 @@ const EXTENTS_SPAN_MAX: u64 = 2 << 30;
 const EXTENTS_MAX: usize = 1 << 18;
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// The protected snapshot from which a volume arrives in the peer. It exists from the switch to the end of the move.
-#[derive(Serialize, Deserialize)]
-struct Loan {
-    layer: u64,
-}
-
-impl Record for Loan {}
-
-fn loan_key(volume: VolumeId) -> String {
-    format!("bridge/lent/{}", volume.0)
-}
-
 /// Adds the loan of a snapshot to the commit of a switch.
 pub(super) fn lend(batch: Batch, snapshot: &SnapshotInfo) -> Batch {
     let batch = batch.put(protection_key(snapshot.volume, snapshot.layer), &Mark {});
@@ -49,7 +36,7 @@ pub(super) fn lend(batch: Batch, snapshot: &SnapshotInfo) -> Batch {
 }
 
 impl Bridge {
-    async fn lent_layer(&self, volume: VolumeId) -> Result<Option<LayerId>> {
+    pub(super) async fn lent_layer(&self, volume: VolumeId) -> Result<Option<LayerId>> {
         Ok(self.site.store.get::<Loan>(&loan_key(volume)).await?.map(|loan| LayerId(loan.value.layer)))
     }
 

@@ -157,7 +157,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
                 () = server::accept(&bridge, &mut options.listener, &acceptor) => Ok(()),
                 outcome = Box::pin(bridge.machines.run()) => outcome,
-                never = arrivals::run(&options.local, &route, &open) => match never {},
+                never = arrivals::run(&options.local, &route, &open) => never,
                 outcome = scheduler::run(&bridge) => outcome,
                 outcome = mirrors::run(&bridge.mirrors) => outcome,
             }

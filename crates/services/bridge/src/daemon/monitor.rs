@@ -13,7 +13,6 @@ use cairn_peer::net::share::{LinkUse, Place, USES};
 use cairn_service::Batch;
 use cairn_types::{Duration, Instant, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
-use std::convert::Infallible;
 
 /// A transfer that is shorter than this is not shown.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -60,7 +59,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// Its failures do not end the transfer.
-    pub(super) async fn run(&mut self) -> Infallible {
+    pub(super) async fn run(&mut self) -> ! {
         let subject = format!("the progress of {} to peer {}", self.out.id(), self.out.peer);
         loop {
             sleep(if self.link_limit > 0 && !self.is_shown { FIRST_SHARE_AFTER } else { LOOK_EVERY }).await;

@@ -68,6 +68,10 @@ impl Bridge {
                 }
                 switched.map_err(|_| unavailable("the switch took too long, and was given up"))??;
                 tracked = sender.tracked;
+                // The scheduler starts the wait for the rest anew, and then does not count it as a transfer.
+                if tracked.handover.as_ref().is_some_and(|handover| handover.rest.is_some()) {
+                    return self.confirm(&peer, std::slice::from_mut(&mut tracked)).await;
+                }
             }
             self.finish_move(&claim, &peer, tracked).await
         };
@@ -239,10 +243,9 @@ impl Bridge {
         if site.store.get::<Peer>(&peer_key(&record.fingerprint)).await?.is_some() {
             return Err(switched_already());
         }
-        self.end_loan(volume).await?;
         let mut tracked = site.tracked_by_id(volume).await?;
         // The destination has confirmed, and the data here may be freed in part.
-        if tracked.handover.take().is_none() {
+        if tracked.handover.take().is_none() && self.lent_layer(volume).await?.is_none() {
             self.end_move(volume, MoveState::Done, Batch::new()).await?;
             return Err(switched_already());
         }
@@ -259,6 +262,7 @@ impl Bridge {
         let key = exports::key(&record.fingerprint, &record.global_id);
         let is_exported = exists && site.store.get::<Export>(&key).await?.is_some_and(|it| !it.value.is_for_move);
         self.end_switch(volume).await?;
+        self.end_loan(volume).await?;
         self.end_move(volume, MoveState::Cancelled, if is_exported { Batch::new() } else { Batch::new().delete(key) })
             .await?;
         let Ok(peer) = site.peer(&record.fingerprint).await else { return Ok(()) };

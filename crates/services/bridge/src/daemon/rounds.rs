@@ -161,7 +161,7 @@ impl<'a> Round<'a> {
                     let mut monitor = Monitor::new(self.bridge, out, &blamed, &flow, link_limit);
                     let outcome = tokio::select! {
                         biased;
-                        never = Box::pin(monitor.run()) => match never {},
+                        never = Box::pin(monitor.run()) => never,
                         outcome = sending => outcome,
                     };
                     (outcome, monitor.finish().await?)

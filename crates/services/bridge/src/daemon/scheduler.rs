@@ -68,6 +68,7 @@ struct Planned {
     newest_at: Option<Timestamp>,
     /// False for a replication that has nothing to send yet.
     is_wanted: bool,
+    is_transfer: bool,
 }
 
 impl Entry for Planned {
@@ -84,7 +85,7 @@ impl Entry for Planned {
     }
 
     fn is_limited(&self) -> bool {
-        matches!(self.work, Work::Move(_) | Work::Replicate(..))
+        self.is_transfer
     }
 }
 
@@ -228,7 +229,11 @@ impl Scheduler {
         due.extend(
             moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| Work::Move(VolumeId(it.volume_id))),
         );
-        let mut plan = Vec::from_iter(due.into_iter().map(|work| Planned { work, newest_at: None, is_wanted: true }));
+        let has_switched = |volume: VolumeId| tracked.iter().any(|it| it.id() == volume && it.source().is_some());
+        let mut plan = Vec::from_iter(due.into_iter().map(|work| {
+            let is_transfer = matches!(work, Work::Move(volume) if !has_switched(volume));
+            Planned { work, newest_at: None, is_wanted: true, is_transfer }
+        }));
         let newest: BTreeMap<VolumeId, Timestamp> =
             outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns))).collect();
         let dormant: BTreeSet<u64> =
@@ -253,7 +258,7 @@ impl Scheduler {
                     || out.error.is_some()
                     || has_news(out)
             });
-            plan.push(Planned { work, newest_at: newest.get(&group[0].id()).copied(), is_wanted });
+            plan.push(Planned { work, newest_at: newest.get(&group[0].id()).copied(), is_wanted, is_transfer: true });
         }
         plan
     }

@@ -11,7 +11,6 @@ use cairn_peer::manager::WitnessLink;
 use cairn_peer::mirror::storage::Stalls;
 use cairn_service::{Backoff, Batch, Duty};
 use futures::future::LocalBoxFuture;
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// Ephemeral keys that limit how many agents attest. While one is free, all do.
@@ -19,11 +18,11 @@ const SEATS: &str = "bridge/attestor/";
 const SEATS_MAX: usize = 3;
 const EVERY: Duration = Duration::from_secs(1);
 /// Attests while this cluster has primaries and a witness, unless enough others do. Agents run it.
-pub fn attest(site: Site) -> LocalBoxFuture<'static, Infallible> {
+pub fn attest(site: Site) -> LocalBoxFuture<'static, !> {
     Box::pin(run(site))
 }
 
-async fn run(site: Site) -> Infallible {
+async fn run(site: Site) -> ! {
     let mut attestor = Attestor { site, link: WitnessLink::default(), stalls: Stalls::default() };
     let context = "the witness was not told that this cluster is alive";
     let duty = Duty::new("witness", context, Backoff::fixed(EVERY)).uninterruptible();

@@ -25,7 +25,6 @@ use cairn_admin::volumes;
 use cairn_service::{Handle, Local, Store};
 use cairn_wire::mds::VolumeInfo;
 use prost::Message;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::net::UnixListener;
 use tonic::Code;
@@ -86,11 +85,11 @@ pub async fn serve(
     tokio::select! {
         biased;
         served = router.serve(listener, stop) => served,
-        never = expire_directories(&handle, &busy, &settings) => match never {},
+        never = expire_directories(&handle, &busy, &settings) => never,
     }
 }
 
-async fn expire_directories(handle: &Handle, busy: &Busy, settings: &Arc<Settings>) -> Infallible {
+async fn expire_directories(handle: &Handle, busy: &Busy, settings: &Arc<Settings>) -> ! {
     loop {
         let store = handle.store();
         let busy = busy.clone();

@@ -93,9 +93,9 @@ pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl
     tokio::select! {
         biased;
         () = stop => {}
-        never = cairn_device::socket::serve(&listener, &mut requests, handler) => match never {},
+        never = cairn_device::socket::serve(&listener, &mut requests, handler) => never,
         () = announcing => {}
-        never = duty::publish(service.store.clone(), "csi") => match never {},
+        never = duty::publish(service.store.clone(), "csi") => never,
     }
     let _ = tokio::time::timeout(DRAIN_WAIT_MAX, requests.join_all()).await;
     if !service.attachments().is_empty() {

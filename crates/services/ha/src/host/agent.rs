@@ -17,7 +17,6 @@ use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{MdsRequest, ask};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
@@ -162,7 +161,7 @@ impl Host {
 
 /// Ends the holds of drains, for as long as it is polled. Every agent does, since a drained host need not have joined.
 #[boxed]
-pub async fn end_holds(local: &Local) -> Infallible {
+pub async fn end_holds(local: &Local) -> ! {
     let duty = Duty::new("drain-holds", "could not end the hold of a drain", BACKOFF).uninterruptible();
     sleep(UPKEEP_PERIOD).await;
     duty.every(UPKEEP_PERIOD, || maintenance::apply_hold(local)).await
@@ -337,7 +336,7 @@ impl Node<'_> {
         match duty.run(|| self.read_feed(&duty)).await {}
     }
 
-    async fn read_feed(&self, duty: &Duty) -> Result<Infallible, Error> {
+    async fn read_feed(&self, duty: &Duty) -> Result<!, Error> {
         let mut feed = duty.step(self.handle.subscribe_keys(&[records::STATE, records::LEASE])).await?;
         loop {
             let changes = feed.next().await?;

@@ -10,7 +10,6 @@ use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Local, Store};
 use cairn_wire::mds::Severity;
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// How long it waits for another order before it ends.
@@ -193,12 +192,12 @@ impl<'a> RunRecord<'a> {
     pub async fn follow<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let outcome = tokio::select! {
             outcome = work => outcome,
-            never = self.store_progress() => match never {},
+            never = self.store_progress() => never,
         };
         self.end(outcome).await
     }
 
-    async fn store_progress(&self) -> Infallible {
+    async fn store_progress(&self) -> ! {
         loop {
             // The metadata servers may be restarting.
             let _ = self.save().await;
@@ -213,7 +212,7 @@ impl<'a> RunRecord<'a> {
             run.state = if outcome.is_ok() { State::Succeeded } else { State::Failed };
             run.ended_ns = Some(wall_ns());
         }
-        let is_saved = async || Ok::<_, Infallible>(self.save().await.ok());
+        let is_saved = async || Ok::<_, !>(self.save().await.ok());
         if poll(OUTCOME_SECONDS_MAX, is_saved).await == Ok(None) {
             tracing::warn!("the outcome could not be stored in the cluster");
         }

@@ -106,7 +106,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<App> for Path<T> {
 }
 
 impl FromRequestParts<App> for App {
-    type Rejection = std::convert::Infallible;
+    type Rejection = !;
 
     async fn from_request_parts(_: &mut Parts, app: &App) -> Result<Self, Self::Rejection> {
         Ok(app.clone())

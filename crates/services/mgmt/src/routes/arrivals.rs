@@ -108,8 +108,8 @@ async fn give_up_arrival(
     Path(path): Path<ArrivalPath>,
     Json(Surrender { what }): Json<Surrender>,
 ) -> ApiResult<StatusCode> {
-    let give_up = async move |Local { cluster, .. }: Local| {
-        arrivals::give_up(&cluster, &arrivals::find(&cluster, &path.id).await?, what).await
+    let give_up = async move |local: Local| {
+        arrivals::give_up(&local, &arrivals::find(&local.cluster, &path.id).await?, what).await
     };
     app.run(give_up).await.map(|()| StatusCode::NO_CONTENT)
 }

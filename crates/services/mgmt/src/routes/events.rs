@@ -130,8 +130,8 @@ pub async fn run(app: App) {
         app.handle.run(async move |local: Local| index.catch_up(&local.client, INDEX_PAGES_MAX).await)
     };
     tokio::select! {
-        never = indexing.every(INDEX_PERIOD, catch_up) => match never {},
-        never = answering.run(|| answer_searches(&app)) => match never {},
+        never = indexing.every(INDEX_PERIOD, catch_up) => never,
+        never = answering.run(|| answer_searches(&app)) => never,
         () = app.stopping() => {}
     }
 }

@@ -12,7 +12,6 @@ use cairn_telemetry::{Allocatable, Collector, DiskLayout, Forecast, Io, Item, Sc
 use cairn_types::VolumeId;
 use cairn_wire::mds::ClusterStat;
 use futures::Stream;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -105,11 +104,11 @@ impl State {
 pub async fn run(app: App) {
     tokio::select! {
         () = app.metrics.history.run(app.stopping()) => {}
-        never = collect(&app) => match never {},
+        never = collect(&app) => never,
     }
 }
 
-async fn collect(app: &App) -> Infallible {
+async fn collect(app: &App) -> ! {
     let mut collector = Collector::default();
     // The reports set the pace, also after a failure.
     let duty = Duty::new("metrics", "could not collect the metrics", Backoff::fixed(Duration::ZERO));

@@ -9,7 +9,7 @@ use cairn_nfs::config::{self, Export, ExportChange, NewExport};
 #[boxed]
 pub async fn run(app: App) {
     tokio::select! {
-        never = cairn_nfs::run_reaper(app.handle.clone()) => match never {},
+        never = cairn_nfs::run_reaper(app.handle.clone()) => never,
         () = app.stopping() => {}
     }
 }

@@ -59,11 +59,24 @@ async fn change_peer(
     app.run(async move |local| peers::set(&Site::new(&local), &name, change).await).await.map(Json)
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Removal {
+    /// Goes ahead although a moved volume has not arrived. Its reads then wait.
+    #[serde(default)]
+    force: bool,
+}
+
 /// Revokes a peer, and ends what is exported or replicated to it.
-#[utoipa::path(delete, path = "/peers/{name}", tag = "peers", params(("name" = String, Path)),
+#[utoipa::path(delete, path = "/peers/{name}", tag = "peers", params(("name" = String, Path), Removal),
     responses((status = 200, body = PeerNotes)))]
-async fn remove_peer(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<Json<PeerNotes>> {
-    let note = app.run(async move |local| peers::remove(&Site::new(&local), &name).await).await?;
+async fn remove_peer(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Query(query): Query<Removal>,
+) -> ApiResult<Json<PeerNotes>> {
+    let note = app.run(async move |local| peers::remove(&Site::new(&local), &name, query.force).await).await?;
     Ok(Json(PeerNotes { notes: note.into_iter().collect() }))
 }
 

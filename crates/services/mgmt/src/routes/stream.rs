@@ -180,7 +180,7 @@ async fn stream_events(
         subscriber.resume(&mut first, now).await;
     }
     let rest = futures::stream::unfold(subscriber, |mut it: Subscriber| async move { Some((it.next().await?, it)) });
-    let body = futures::stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>);
+    let body = futures::stream::iter([first]).chain(rest).map(Ok::<_, !>);
     // The second header keeps nginx from buffering the stream.
     let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
     Ok((headers, Body::from_stream(body)).into_response())

@@ -174,7 +174,7 @@ impl History {
                 if let Some(leadership) = &leadership {
                     tokio::select! {
                         () = leadership.lost() => duty.note_success(""),
-                        never = duty.every(WRITE_PERIOD, || self.write()) => match never {},
+                        never = duty.every(WRITE_PERIOD, || self.write()) => never,
                     }
                 }
                 leadership = None;

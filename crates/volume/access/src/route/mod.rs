@@ -98,7 +98,7 @@ impl Claim {
         let opened = tokio::select! {
             biased;
             opened = site.cluster.open_to(volume, intent) => opened,
-            never = contest(site, volume) => match never {},
+            never = contest(site, volume) => never,
         };
         let (route, continuity) = match opened {
             Ok(opened) => opened,
@@ -148,7 +148,7 @@ pub(crate) async fn open(
             let opened = tokio::select! {
                 biased;
                 opened = Primary::open(site, volume, &claim) => opened?,
-                never = contest(site, volume) => match never {},
+                never = contest(site, volume) => never,
             };
             Ok(opened.map(|primary| Route::Mirror(Rc::new(primary))))
         }
@@ -171,7 +171,7 @@ pub(crate) async fn open(
 }
 
 /// Contests the holder's session during an open, so that the open need not wait for a dead holder's session to expire.
-async fn contest(site: &Site, volume: VolumeId) -> std::convert::Infallible {
+async fn contest(site: &Site, volume: VolumeId) -> ! {
     let mut pause = CONTEST_AFTER;
     loop {
         sleep(pause).await;

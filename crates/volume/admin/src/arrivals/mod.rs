@@ -8,11 +8,13 @@ pub use cairn_wire::mds::arrivals::{ArrivalInfo, Plan, Remedy};
 pub use runner::{Opening, run};
 
 use crate::health::VolumeHealth;
+use crate::locks::Mark;
 use crate::{Error, Local, Result};
 use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, sleep};
 use cairn_export::Cluster;
 use cairn_macros::boxed;
+use cairn_service::{Batch, Store};
 use cairn_types::{BLOCK_SIZE_U64, Duration, LayerId, VolumeId};
 use cairn_wire::mds::ask;
 use serde::{Deserialize, Serialize};
@@ -192,7 +194,7 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Arrival>> {
 /// None when the layer has arrived, or is gone.
 #[boxed]
 pub async fn get(cluster: &Cluster, layer: LayerId) -> Result<Option<ArrivalInfo>> {
-    let page = cluster.ask(ask::arrivals::List { after: LayerId(layer.0.saturating_sub(1)) }).await?;
+    let page = cluster.ask(ask::layers::arrivals::List { after: LayerId(layer.0.saturating_sub(1)) }).await?;
     Ok(page.into_iter().find(|info| info.layer == layer))
 }
 
@@ -233,7 +235,7 @@ pub async fn health(local: &Local, volumes: &[VolumeId]) -> Result<BTreeMap<Volu
     for volume in volumes {
         let Ok(chain) = local.cluster.chain(cairn_wire::mds::layers::ChainOf::Volume(*volume)).await else { continue };
         for layer in chain.layers.iter().filter(|layer| layer.state.cursor().is_some()) {
-            if let Some(route) = local.cluster.ask(ask::arrivals::Route { layer: layer.layer }).await? {
+            if let Some(route) = local.cluster.ask(ask::layers::arrivals::Route { layer: layer.layer }).await? {
                 note(*volume, route.server.is_some());
             }
         }
@@ -256,8 +258,21 @@ pub async fn wait_until_served(cluster: &Cluster, layer: LayerId) -> Result<()> 
     Ok(())
 }
 
-/// Waits until a layer has arrived. It fails if its source is given up, or the layer is deleted.
-pub async fn wait(cluster: &Cluster, layer: LayerId, mut report: impl FnMut(&Arrival)) -> Result<()> {
+/// It exists for good once a part of the layer was given up.
+fn loss_key(layer: LayerId) -> String {
+    format!("arrival-loss/{}", layer.0)
+}
+
+/// Fails if a layer that arrives no more lacks a part of its source.
+pub async fn check_whole(store: &Store, layer: LayerId) -> Result<()> {
+    match store.get::<Mark>(&loss_key(layer)).await? {
+        Some(_) => Err(Error::Refused("the arrival has ended without the parts that were given up".to_owned())),
+        None => Ok(()),
+    }
+}
+
+/// Waits until a layer has arrived. It fails if any of its source is given up, or the layer is deleted.
+pub async fn wait(cluster: &Cluster, store: &Store, layer: LayerId, mut report: impl FnMut(&Arrival)) -> Result<()> {
     let mut last = None;
     while let Some(info) = get(cluster, layer).await? {
         if matches!(info.arrival.plan.remedy, Remedy::Fail | Remedy::Drop) {
@@ -267,6 +282,7 @@ pub async fn wait(cluster: &Cluster, layer: LayerId, mut report: impl FnMut(&Arr
         last = Some(info.volume);
         sleep(END_POLL).await;
     }
+    check_whole(store, layer).await?;
     // A merge may have taken the layer, but not its volume.
     match last {
         Some(volume) => Ok(cluster.volume(&volume.0.to_string()).await.map(drop)?),
@@ -307,7 +323,7 @@ pub async fn resume(cluster: &Cluster, info: &ArrivalInfo, change: &Resumption) 
         None if old.remedy == Remedy::Salvage => Plan { bandwidth_limit, ..old.clone() },
         None => Plan { bandwidth_limit, remedy: Remedy::Wait, ..old.clone() },
     };
-    Ok(cluster.ask(ask::arrivals::Direct { layer: info.layer, plan }).await?)
+    Ok(cluster.ask(ask::layers::arrivals::Direct { layer: info.layer, plan }).await?)
 }
 
 /// What is given up.
@@ -326,7 +342,7 @@ pub enum Loss {
 
 /// Stops waiting for a source.
 #[boxed]
-pub async fn give_up(cluster: &Cluster, info: &ArrivalInfo, loss: Loss) -> Result<()> {
+pub async fn give_up(local: &Local, info: &ArrivalInfo, loss: Loss) -> Result<()> {
     let remedy = match loss {
         Loss::Source => Remedy::Fail,
         Loss::Damaged => Remedy::Salvage,
@@ -335,8 +351,11 @@ pub async fn give_up(cluster: &Cluster, info: &ArrivalInfo, loss: Loss) -> Resul
     if loss == Loss::Rest && State::of(info, wall()) == State::Copying {
         return Err(Error::Refused(format!("{} is being copied, so nothing need be lost", info.name)));
     }
+    if loss != Loss::Source {
+        crate::keys::store(local).commit(Batch::new().put(loss_key(info.layer), &Mark {})).await?;
+    }
     let plan = Plan { remedy, ..info.arrival.plan.clone() };
-    Ok(cluster.ask(ask::arrivals::Direct { layer: info.layer, plan }).await?)
+    Ok(local.cluster.ask(ask::layers::arrivals::Direct { layer: info.layer, plan }).await?)
 }
 
 #[cfg(test)]

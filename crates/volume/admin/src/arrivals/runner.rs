@@ -14,7 +14,6 @@ use cairn_wire::mds::ask;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::{Rc, Weak};
 
@@ -47,11 +46,7 @@ struct Runner<'a> {
 /// Runs for as long as it is polled. `route` gives the address at which clients reach this host. `open` gives none for
 /// a source that is left to other processes.
 #[boxed]
-pub async fn run(
-    local: &Local,
-    route: &dyn Fn() -> Option<IpAddr>,
-    open: &dyn Fn(Origin) -> Option<Opening>,
-) -> Infallible {
+pub async fn run(local: &Local, route: &dyn Fn() -> Option<IpAddr>, open: &dyn Fn(Origin) -> Option<Opening>) -> ! {
     let duty = Duty::new("arrivals", "could not look for volumes that arrive", Backoff::fixed(Duration::from_secs(1)));
     let runner = Runner { local, route, open, listener: RefCell::default() };
     let mut works = BTreeMap::new();
@@ -61,7 +56,7 @@ pub async fn run(
 }
 
 impl Runner<'_> {
-    async fn follow(&self, duty: &Duty, works: &mut BTreeMap<LayerId, Work>) -> Result<Infallible> {
+    async fn follow(&self, duty: &Duty, works: &mut BTreeMap<LayerId, Work>) -> Result<!> {
         let handle = Handle::attach(&self.local.client, &self.local.cluster);
         let mut changes = handle.subscribe_keys(&[ARRIVALS_KEY]).await?;
         loop {
@@ -127,7 +122,7 @@ impl Drop for Held {
 async fn attempt(local: Local, listener: Rc<Listener>, info: ArrivalInfo, opening: Option<Opening>) {
     let cluster = &local.cluster;
     let layer = info.layer;
-    if cluster.ask(ask::arrivals::Claim { layer, plan: info.arrival.plan.clone() }).await.is_err() {
+    if cluster.ask(ask::layers::arrivals::Claim { layer, plan: info.arrival.plan.clone() }).await.is_err() {
         return;
     }
     let fill = async {
@@ -138,13 +133,14 @@ async fn attempt(local: Local, listener: Rc<Listener>, info: ArrivalInfo, openin
             None => None,
         };
         let server = listener.new_server();
-        let filler = Held(Rc::new(Filler::open(cluster, &info, source, server).await?));
-        listener.serve(layer, server, &filler.0);
+        let is_move = matches!(Origin::of(&info.arrival.plan), Some(Origin::Peer { .. }));
+        let filler = Held(Rc::new(Filler::open(cluster, &info, source, is_move, server).await?));
+        let _serving = listener.serve(layer, server, &filler.0);
         Ok::<_, Error>(filler.0.run(info.arrival.error).await?)
     };
     let Err(error) = Box::pin(fill).await else { return };
     let is_passing = match &error {
-        Error::Service(cairn_service::Error::Layers(cairn_export::Error::Stale)) => true,
+        Error::Service(cairn_service::Error::Cluster(cairn_export::Error::Stale)) => true,
         Error::Service(error) => error.is_unavailable() && error.mds().is_some(),
         _ => false,
     };
@@ -153,5 +149,5 @@ async fn attempt(local: Local, listener: Rc<Listener>, info: ArrivalInfo, openin
         tracing::warn!("the arrival of {} waits: {why}", info.name);
     }
     // If this fails, the next attempt of this process finds the claim.
-    let _ = cluster.ask(ask::arrivals::Release { layer, error }).await;
+    let _ = cluster.ask(ask::layers::arrivals::Release { layer, error }).await;
 }

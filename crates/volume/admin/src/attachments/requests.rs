@@ -9,7 +9,6 @@ use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store, Stored};
 use cairn_types::VolumeId;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::io;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -165,12 +164,7 @@ async fn wait_for_result(store: &Store, key: &str, host: &str) -> Result<Option<
 
 /// Accepts the requests for `host`, and runs each as a `command` of this executable. It needs a `LocalSet`.
 #[boxed]
-pub async fn serve(
-    handle: &Handle,
-    host: &str,
-    executor: Executor,
-    command: &dyn Fn() -> io::Result<Command>,
-) -> Infallible {
+pub async fn serve(handle: &Handle, host: &str, executor: Executor, command: &dyn Fn() -> io::Result<Command>) -> ! {
     let duty = Duty::new("attachments", "could not read the requests to attach volumes", BACKOFF).uninterruptible();
     let prefix = executor.prefix(host);
     duty.run(|| follow(handle, &prefix, &duty, command)).await

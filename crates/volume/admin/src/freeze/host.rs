@@ -7,7 +7,6 @@ use cairn_client::cluster::config_dir;
 use cairn_env_real::runtime::{sleep, spawn};
 use cairn_macros::boxed;
 use cairn_service::{Backoff, Duty, Handle};
-use std::convert::Infallible;
 use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(5));
@@ -16,7 +15,7 @@ const RESULT_RETENTION: Duration = Duration::from_secs(15);
 
 /// Serves the requests for this host. Of several processes that do so, the first to accept a request carries it out.
 #[boxed]
-pub async fn serve(handle: Handle, host: String) -> Infallible {
+pub async fn serve(handle: Handle, host: String) -> ! {
     // That sandbox hides the hypervisor, and its unit kills the guard together with the agent.
     if std::env::var_os("CAIRN_SANDBOXED").is_some() {
         return std::future::pending().await;

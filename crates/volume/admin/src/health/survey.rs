@@ -125,7 +125,7 @@ impl<'a> Survey<'a> {
 
     async fn add_layer(&self, census: &mut Census, layer: &LayerInfo, replicas: Option<u8>) -> Result<()> {
         if layer.state.cursor().is_some() {
-            let route = self.cluster.ask(ask::arrivals::Route { layer: layer.layer }).await?;
+            let route = self.cluster.ask(ask::layers::arrivals::Route { layer: layer.layer }).await?;
             let is_stranded = route.is_some_and(|route| route.server.is_none());
             census.health =
                 census.health.max(if is_stranded { VolumeHealth::Stranded } else { VolumeHealth::Arriving });

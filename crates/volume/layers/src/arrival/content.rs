@@ -18,6 +18,8 @@ pub(super) struct Content {
     pub source: Option<Box<dyn Source>>,
     pub cipher: Option<Rc<Xts>>,
     pub layer: LayerInfo,
+    /// A dropped rest reads as the layer's parent, and not as zeros.
+    pub keeps_parent: bool,
     /// Damaged blocks become zeros.
     pub salvages: bool,
 }
@@ -39,6 +41,9 @@ impl Content {
         let (inside, beyond) = self.split_at_end(blocks);
         let mut data = BlockSet::new();
         let mut zeros = BlockSet::from_iter(Some(beyond).filter(|run| !run.is_empty()));
+        if self.source.is_none() && !self.keeps_parent {
+            zeros.extend(Some(inside.clone()).filter(|run| !run.is_empty()));
+        }
         if let Some(source) = self.source.as_ref().filter(|_| !inside.is_empty()) {
             let bytes = inside.start * BLOCK_SIZE_U64..inside.end * BLOCK_SIZE_U64;
             for extent in self.in_time(source.extents(bytes)).await? {

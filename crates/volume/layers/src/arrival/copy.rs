@@ -20,7 +20,6 @@ use cairn_wire::mds::layers::ChainOf;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, TryStreamExt};
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::rc::Rc;
 
 /// The work of at most this long is repeated after a crash.
@@ -58,7 +57,7 @@ pub struct Filler {
 
 impl Filler {
     /// Takes the layer, and checks that `source` is the one from which it has arrived so far. Without a source, the
-    /// layer will end without the rest. `server` is where the caller passes reads on to [`Filler::answer`].
+    /// layer will end with zeros, or as its parent if it `keeps_parent`. `server` is where the caller passes reads on to [`Filler::answer`].
     ///
     /// # Errors
     /// [`Error::Failed`] for another source, and those of the cluster and the source.
@@ -67,6 +66,7 @@ impl Filler {
         cluster: &Cluster,
         info: &ArrivalInfo,
         source: Option<Box<dyn Source>>,
+        keeps_parent: bool,
         server: Server,
     ) -> Result<Self, Error> {
         let of = ChainOf::Layer(info.layer);
@@ -103,6 +103,7 @@ impl Filler {
                 source,
                 cipher,
                 layer,
+                keeps_parent,
                 salvages: plan.remedy == Remedy::Salvage,
             },
         };
@@ -179,7 +180,7 @@ impl Filler {
         loop {
             let outcome = futures::select_biased! {
                 outcome = Box::pin(self.copy()).fuse() => outcome,
-                failure = Box::pin(self.keep_books()).fuse() => failure.map(|never| match never {}),
+                Err(error) = Box::pin(self.keep_books()).fuse() => Err(error),
             };
             // What precedes a damaged block is kept.
             let outcome = match outcome {
@@ -199,14 +200,14 @@ impl Filler {
         self.target.write_header_block(&self.header.encode()).await?;
         let epoch = self.target.lease.epoch();
         self.target.release().await;
-        self.cluster().ask(ask::arrivals::Finish { layer: self.header.layer, epoch }).await
+        self.cluster().ask(ask::layers::arrivals::Finish { layer: self.header.layer, epoch }).await
     }
 
-    async fn keep_books(&self) -> Result<Infallible, Error> {
+    async fn keep_books(&self) -> Result<!, Error> {
         futures::try_join!(self.checkpoint_regularly(), self.count())?.0
     }
 
-    async fn checkpoint_regularly(&self) -> Result<Infallible, Error> {
+    async fn checkpoint_regularly(&self) -> Result<!, Error> {
         loop {
             self.cluster().backend().sleep(CHECKPOINT_EVERY).await;
             self.checkpoint(None).await?;
@@ -231,7 +232,12 @@ impl Filler {
         for window in blocks::split(self.reached.get().block..self.end(), WINDOW) {
             let footprint = self.content.footprint(window.clone()).await?;
             if !footprint.whiteouts.is_empty() {
-                for run in &footprint.whiteouts & &self.view.frozen.allocated(window.clone()).await? {
+                let hidden = match self.view.frozen.allocated(window.clone()).await {
+                    // The ancestors were merged. A new filler would make guests wait.
+                    Err(Error::Stale) => footprint.whiteouts,
+                    allocated => &footprint.whiteouts & &allocated?,
+                };
+                for run in hidden {
                     self.target.zero_within(run, u64::MAX, WriteMode::COPY, false).await?;
                 }
             }
@@ -298,7 +304,7 @@ impl Filler {
 
     async fn report(&self, error: Option<String>) -> Result<(), Error> {
         let Position { block, done } = self.committed.get();
-        let report = ask::arrivals::Report {
+        let report = ask::layers::arrivals::Report {
             layer: self.header.layer,
             epoch: self.target.lease.epoch(),
             cursor: block * BLOCK_SIZE_U64,

@@ -60,7 +60,7 @@ impl Cluster {
             Place::Beside(base, name) => (Some(base), Some(name)),
         };
         let marker = self.backend().random_marker();
-        Ok(self.ask(ask::arrivals::Begin { volume, base, size, marker, snapshot, plan }).await?.layer)
+        Ok(self.ask(ask::layers::arrivals::Begin { volume, base, size, marker, snapshot, plan }).await?.layer)
     }
 
     /// Whether the cluster is at a level at which layers can arrive.
@@ -83,7 +83,7 @@ impl Cluster {
         }
         loop {
             let after = all.last().map_or(LayerId(0), |last| last.layer);
-            let page = self.ask(ask::arrivals::List { after }).await?;
+            let page = self.ask(ask::layers::arrivals::List { after }).await?;
             if page.is_empty() {
                 return Ok(all);
             }

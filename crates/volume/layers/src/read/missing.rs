@@ -93,7 +93,7 @@ impl Missing {
             if self.cancel.get() {
                 return Err(BlockError::Closed.into());
             }
-            match self.cluster.ask(ask::arrivals::Route { layer: self.layer }).await {
+            match self.cluster.ask(ask::layers::arrivals::Route { layer: self.layer }).await {
                 Err(error) if error.is_unavailable() => backoff.pause(&self.cluster).await,
                 Err(error) if error.is_not_found() => return Err(Error::Stale),
                 route => {

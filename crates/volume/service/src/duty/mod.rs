@@ -15,7 +15,6 @@ use cairn_env_real::{clock, runtime};
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use health::Health;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -89,7 +88,7 @@ impl Duty {
     }
 
     /// Repeats [`Duty::attempt`] for as long as it is polled.
-    pub async fn run<T, E: Failure, F>(&self, mut work: impl FnMut() -> F) -> Infallible
+    pub async fn run<T, E: Failure, F>(&self, mut work: impl FnMut() -> F) -> !
     where
         F: Future<Output = Result<T, E>>,
     {
@@ -99,7 +98,7 @@ impl Duty {
     }
 
     /// Runs one step, and the next one `period` after its end, whatever its outcome.
-    pub async fn every<T, E, F>(&self, period: Duration, mut step: impl FnMut() -> F) -> Infallible
+    pub async fn every<T, E, F>(&self, period: Duration, mut step: impl FnMut() -> F) -> !
     where
         E: Failure + From<Error>,
         F: Future<Output = Result<T, E>>,

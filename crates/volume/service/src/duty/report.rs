@@ -6,7 +6,6 @@ use cairn_env_real::{clock, runtime};
 use cairn_macros::boxed;
 use cairn_types::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// The key of a [`Report`] is this prefix and a random name.
@@ -79,7 +78,7 @@ impl Record for Report {}
 
 /// Keeps the [`Report`] of this process current for as long as it is polled. It writes nothing while nothing changes.
 #[boxed]
-pub async fn publish(store: Store, service: &'static str) -> Infallible {
+pub async fn publish(store: Store, service: &'static str) -> ! {
     let key = format!("{PREFIX}{}", cairn_types::hex::encode(&cairn_env_real::random_bytes::<8>()));
     let duty = Duty::new("status", "could not store the state of the duties", Backoff::fixed(PERIOD));
     let mut publisher = Publisher { store, key, service, written: clock::monotonic(), stalled: Vec::new() };

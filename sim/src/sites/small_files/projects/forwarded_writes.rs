@@ -2,7 +2,7 @@
 
 use crate::checkers::shadow::Invariant;
 use crate::sites::{Shared, pause};
-use cairn_client::{ClientConfig, LocalClient};
+use cairn_client::LocalClient;
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc32c;
 use cairn_target::Links;
@@ -20,7 +20,7 @@ use std::rc::Rc;
 /// The id of a request holds its time. With this one it is never late.
 const REQUEST_ID: u64 = u64::MAX / 2;
 
-pub(super) async fn run(shared: Rc<Shared>, client: LocalClient, config: ClientConfig) {
+pub(super) async fn run(shared: Rc<Shared>, client: LocalClient) {
     let links = Links::listen_with_rights(&client, 1, Ipv4Addr::UNSPECIFIED.into()).await;
     let links = links.expect("a simulated host has an address");
     let directory = shared.workspace.directories()[0];

@@ -26,7 +26,7 @@ struct Trespasser {
 pub(super) async fn run(shared: Rc<Shared>, config: ClientConfig, projects: Projects, may_read: bool) {
     let client = connect(&config).await.client;
     if may_read {
-        cairn_env_real::runtime::spawn(super::forwarded_writes::run(Rc::clone(&shared), client.clone(), config));
+        cairn_env_real::runtime::spawn(super::forwarded_writes::run(Rc::clone(&shared), client.clone()));
     }
     let [own, other, _] = projects.directories;
     let trespasser = Trespasser { foreign: shared.workspace.directories()[0], shared, client, own };

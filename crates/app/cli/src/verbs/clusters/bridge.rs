@@ -91,7 +91,7 @@ pub fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
             stopped = stop => stopped,
             error = revoked => Err(error.into()),
             served = cairn_bridge::daemon::serve(options) => served.map_err(Into::into),
-            never = published => match never {},
+            never = published => never,
         };
         api.stop().await;
         outcome.and(second.close().await.map_err(Into::into))

@@ -20,6 +20,8 @@ pub(super) struct Terms {
     pub context: Option<u32>,
     /// In whole blocks.
     pub payload_max: u32,
+    /// It can send a read in one chunk.
+    pub has_whole_reads: bool,
 }
 
 pub(super) fn malformed() -> Error {
@@ -99,7 +101,8 @@ async fn describe(stream: &mut impl Stream, kind: u32, name: &str) -> io::Result
     })?;
     let find = |kind: u16| replies.iter().find_map(|reply| reply.strip_prefix(&kind.to_be_bytes()));
     let (size, flags) = find(info::EXPORT).and_then(|it| it.split_first_chunk()).ok_or_else(malformed)?;
-    if u16::from_be_bytes(flags.try_into().map_err(|_| malformed())?) & transmission_flag::READ_ONLY == 0 {
+    let flags = u16::from_be_bytes(flags.try_into().map_err(|_| malformed())?);
+    if flags & transmission_flag::READ_ONLY == 0 {
         return Err(Error::other(
             "the export is writable, and must not change while it arrives; serve it with --read-only",
         ));
@@ -116,5 +119,6 @@ async fn describe(stream: &mut impl Stream, kind: u32, name: &str) -> io::Result
     if size > i64::MAX as u64 {
         return Err(malformed());
     }
-    Ok(Terms { size, context: None, payload_max: payload_max / whole * whole })
+    let has_whole_reads = flags & transmission_flag::SEND_DF != 0;
+    Ok(Terms { size, context: None, payload_max: payload_max / whole * whole, has_whole_reads })
 }

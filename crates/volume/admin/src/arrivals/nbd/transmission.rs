@@ -7,12 +7,13 @@ use cairn_env::{Buf, BufMut};
 use cairn_env_real::runtime::{Tasks, spawn};
 use cairn_export::Error;
 use cairn_nbd_proto::Errno;
-use cairn_nbd_proto::wire::{REQUEST_MAGIC, SIMPLE_REPLY_MAGIC, STATE_ZERO, STRUCTURED_REPLY_MAGIC, chunk, command};
+use cairn_nbd_proto::wire::{
+    REQUEST_MAGIC, SIMPLE_REPLY_MAGIC, STATE_ZERO, STRUCTURED_REPLY_MAGIC, chunk, command, command_flag,
+};
 use cairn_types::BLOCK_SIZE_U64;
 use futures::future::{LocalBoxFuture, try_join_all};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -52,8 +53,8 @@ pub struct Export {
     _receiver: Tasks,
 }
 
-fn request(kind: u16, cookie: u64, offset: u64, len: u32) -> Vec<u8> {
-    let head = [REQUEST_MAGIC, kind.into()].map(u32::to_be_bytes);
+fn request(kind: u16, flags: u16, cookie: u64, offset: u64, len: u32) -> Vec<u8> {
+    let head = [REQUEST_MAGIC, u32::from(flags) << 16 | u32::from(kind)].map(u32::to_be_bytes);
     [head.as_flattened(), [cookie, offset].map(u64::to_be_bytes).as_flattened(), &len.to_be_bytes()].concat()
 }
 
@@ -73,7 +74,7 @@ impl Export {
                     return;
                 }
             }
-            let _ = writer.write_all(&request(command::DISC, 0, 0, 0)).await;
+            let _ = writer.write_all(&request(command::DISC, 0, 0, 0, 0)).await;
         });
         let requests = Rc::new(Requests::default());
         let mut receiver = Tasks::default();
@@ -88,7 +89,7 @@ impl Export {
         Ok(Self { terms, requests, outbox, _receiver: receiver })
     }
 
-    async fn ask(&self, kind: u16, bytes: Range<u64>) -> Result<Pending, Error> {
+    async fn send(&self, kind: u16, flags: u16, bytes: &Range<u64>) -> Result<Pending, Error> {
         let requests = &self.requests;
         let len = (bytes.end - bytes.start) as u32;
         let (sender, reply) = oneshot::channel();
@@ -97,14 +98,23 @@ impl Export {
             let data = BufMut::zeroed(if kind == command::READ { len as usize } else { 0 });
             let pending = Pending { offset: bytes.start, data, filled: 0, status: Vec::new(), errno: None };
             requests.pending.borrow_mut().insert(cookie, (pending, sender));
-            let _ = self.outbox.send(request(kind, cookie, bytes.start, len));
+            let _ = self.outbox.send(request(kind, flags, cookie, bytes.start, len));
         } else {
             drop(sender);
         }
         let ended = |_| {
             Error::Failed(format!("NBD: {}", requests.failure.borrow().as_deref().unwrap_or("a reply was cut off")))
         };
-        let reply = reply.await.map_err(ended)?;
+        reply.await.map_err(ended)
+    }
+
+    async fn ask(&self, kind: u16, bytes: Range<u64>) -> Result<Pending, Error> {
+        // QEMU reports a read error only for a whole read. For one in chunks it ends the connection.
+        let is_whole = kind == command::READ && self.terms.has_whole_reads;
+        let mut reply = self.send(kind, if is_whole { command_flag::DF } else { 0 }, &bytes).await?;
+        if is_whole && reply.errno == Some(Errno::Overflow as u32) {
+            reply = self.send(kind, 0, &bytes).await?;
+        }
         match reply.errno {
             None => Ok(reply),
             Some(errno) if errno == Errno::Io as u32 => {
@@ -166,7 +176,7 @@ impl Source for Export {
 }
 
 impl Requests {
-    async fn receive(&self, reader: &mut (impl AsyncRead + Unpin), context: Option<u32>) -> io::Result<Infallible> {
+    async fn receive(&self, reader: &mut (impl AsyncRead + Unpin), context: Option<u32>) -> io::Result<!> {
         loop {
             let magic = reader.read_u32().await?;
             let word = reader.read_u32().await?;
