@@ -261,7 +261,9 @@ function Restore({ target, backup }: Subject) {
       </Fields>
       <Checkbox label="Make it a snapshot of an existing volume" {...into} />
       <Checkbox label="Make it usable at once, and copy in the background" {...live} />
-      {!into.value && <Checkbox label="If it is damaged, restore the rest and list the holes in the job" {...salvage} />}
+      {!into.value && (
+        <Checkbox label="If it is damaged, restore the rest and list the holes in the job" {...salvage} />
+      )}
     </ActionDialog>
   );
 }

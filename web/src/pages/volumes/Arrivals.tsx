@@ -160,7 +160,10 @@ function GiveUp({ arrival }: { arrival: Arrival }) {
       submit="Give up"
       loses={effect}
       confirmWord={what.value === "source" ? undefined : arrival.name}
-      command={cairn("arrival give-up", [arrival.id], { damaged: what.value === "damaged", rest: what.value === "rest" })}
+      command={cairn("arrival give-up", [arrival.id], {
+        damaged: what.value === "damaged",
+        rest: what.value === "rest",
+      })}
       seen={seenAt("/arrivals", arrival, "id", "name", "state")}
       run={async (headers) => {
         const params = { path: { id: String(arrival.id) } };

@@ -1,4 +1,4 @@
-//! Makes a backup a snapshot of an existing volume. It arrives over a snapshot of the present, which then loses its name.
+//! Makes a backup a snapshot of an existing volume. It arrives over a temporary snapshot of the present.
 
 use super::Attempt;
 use crate::format::{BackupId, Manifest};

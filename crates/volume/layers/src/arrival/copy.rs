@@ -57,7 +57,8 @@ pub struct Filler {
 
 impl Filler {
     /// Takes the layer, and checks that `source` is the one from which it has arrived so far. Without a source, the
-    /// layer will end with zeros, or as its parent if it `keeps_parent`. `server` is where the caller passes reads on to [`Filler::answer`].
+    /// layer will end with zeros, or as its parent if it `keeps_parent`. `server` is where the caller passes reads on
+    /// to [`Filler::answer`].
     ///
     /// # Errors
     /// [`Error::Failed`] for another source, and those of the cluster and the source.
