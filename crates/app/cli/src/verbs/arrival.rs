@@ -12,7 +12,6 @@ use cairn_admin::arrivals::{self, Arrival, Loss, Resumption};
 use cairn_admin::images::Progress;
 use cairn_command::facts::{Destroys, Facts};
 use cairn_types::{LayerId, format_size};
-use std::time::Duration;
 
 const ARRIVAL: Thing = Thing::new("arrival", "arrival").by(&["name", "id"]);
 
@@ -126,7 +125,7 @@ pub(super) async fn wait(local: &Local, layer: LayerId, has_lines: bool) -> Resu
 }
 
 fn time_left(arrival: &Arrival) -> Option<String> {
-    arrival.seconds_left.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)).to_string())
+    arrival.seconds_left.map(crate::units::format_seconds)
 }
 
 /// One line for `volume show`.

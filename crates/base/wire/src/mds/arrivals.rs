@@ -29,6 +29,7 @@ pub enum Remedy {
 /// What an operator decides about an arrival.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
+#[serde(rename = "ArrivalPlan")]
 pub struct Plan {
     /// Only fillers interpret it. It is empty if a recovery of the metadata did not find it.
     pub source: String,
@@ -40,6 +41,7 @@ pub struct Plan {
 /// Where a filler answers reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
+#[serde(rename = "ArrivalServer")]
 pub struct Server {
     pub address: SocketAddr,
     /// Each read names it. Only those who may read the layer learn it.
@@ -49,6 +51,7 @@ pub struct Server {
 /// How far the copy has come, in bytes of data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
+#[serde(rename = "ArrivalProgress")]
 pub struct Progress {
     pub done: u64,
     /// None until the source's extents are counted.
@@ -91,6 +94,7 @@ pub struct ArrivalInfo {
 /// What a reader needs for the blocks that have not arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
+#[serde(rename = "ArrivalRoute")]
 pub struct Route {
     pub cursor: u64,
     pub marker: Marker,

@@ -90,6 +90,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_guest_of_opennebula_is_found_whatever_its_prefix() {
+        let virsh = r#"virsh() { if [ "$1" = domid ]; then [ "$2" = --domain=web-7 ]; else echo "$3"; fi; }"#;
+        let script = format!("{virsh}\n{}", include_str!("hook.sh"));
+        for (guest, volume, domain) in [
+            ("lab-7", "lab-5-7-0", "one-7"),
+            ("lab-7", "lab-5", "one-7"),
+            ("lab-7", "lab-5-8-0", "lab-7"),
+            ("lab-7", "db-5", "lab-7"),
+            ("web-7", "web-5", "web-7"),
+        ] {
+            let mut command = Command::new("/bin/sh");
+            let output = command.args(["-c", &script, "hook", "freeze", guest, volume]).output().await.unwrap();
+            assert_eq!(output.stdout, format!("--domain={domain}\n").as_bytes(), "{volume}: {output:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_guest_that_answers_only_after_the_failure_was_reported_is_still_thawed() {
         // A thaw fails for as long as the guard's first process runs.
         let hook = r#"echo "$1"; [ "$1" = freeze ] || [ ! -e "/proc/$GUARD/fd/0" ]"#;

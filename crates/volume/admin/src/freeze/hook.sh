@@ -20,7 +20,12 @@ elif command -v qm >/dev/null; then
         *) exit 0 ;;
     esac
 elif command -v virsh >/dev/null; then
-    virsh --quiet "domfs$1" --domain="$2" && exit 0
+    domain=$2
+    # OpenNebula names each domain one-ID, whatever the prefix. Disk 0 of lab-42 is the volume lab-5-42-0, or lab-5.
+    if printf '%s\n' "$2 $3" | grep -qxE '([a-z][a-z0-9]*)-([0-9]+) \1-[0-9]+(-\2-[0-9]+)?'; then
+        virsh domid --domain="$2" >/dev/null 2>&1 || domain=one-${2##*-}
+    fi
+    virsh --quiet "domfs$1" --domain="$domain" && exit 0
 else
     echo "this host has neither qm nor virsh, nor $CAIRN_FREEZE_HOOK"
 fi
