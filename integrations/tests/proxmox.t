@@ -69,7 +69,7 @@ subtest 'a size query' => sub {
 };
 
 subtest 'adding and changing a storage' => sub {
-    my $add = sub (%options) { error_of(sub { $plugin->on_add_hook('new', { $scfg->%*, %options }) }) };
+    my $add = sub (%options) { error_of(sub { $plugin->on_add_hook('checked', { $scfg->%*, %options }) }) };
     cairn(qw(template create gold));
     cairn(qw(project set pve --template gold)) if $limited;
     is($add->('cairn-template' => 'gold'), 'no error', 'a good one is accepted');
@@ -87,6 +87,51 @@ subtest 'the transport' => sub {
     like(scalar $plugin->path($read, $disk, 'fast'), qr/^nbd/, 'an existing storage keeps NBD');
     $plugin->on_add_hook('new', $read);
     is(scalar $plugin->path($read, $disk, 'fast'), "/dev/cairn/pve:fast:$disk", 'a new one gets devices');
+};
+
+sub add_storage ($storeid, %options) {
+    my $new = { $scfg->%*, %options };
+    $plugin->on_add_hook($storeid, $new);
+    return $new;
+}
+
+sub refusal ($storeid, $storage) {
+    return error_of(sub { $plugin->activate_storage($storeid, $storage) });
+}
+
+subtest 'two installations' => sub {
+    my $first = add_storage('both');
+    my $hint  = qr/another --cairn-prefix, or set --cairn-owner $first->{'cairn-owner'}/;
+    like(error_of(sub { add_storage('both') }), $hint, 'the second is refused before the first has a disk');
+    like(refusal('both', add_storage('both', nodes => { there => 1 })), $hint, 'or else by the node that uses it');
+    like(refusal('both', $scfg), $hint, 'and so is one from before the upgrade');
+    is(refusal('both', $first), 'no error', 'the first is not');
+    my $own = $plugin->alloc_image('both', $first, 100, 'raw', undef, 4);
+    is_deeply([map { $_->{volid} } $plugin->list_images('both', $first)->@*], ["both:$own"], 'the marker is no disk');
+    if (!$limited) {
+        is_deeply($plugin->list_images('both', add_storage('both', 'cairn-prefix' => 'b')), [], 'a prefix helps');
+    }
+
+    $plugin->on_delete_hook('both', $first);
+    like(error_of(sub { add_storage('both') }), $hint, 'disks keep their owner when the storage is removed');
+    is(refusal('both', add_storage('both', $first->%{'cairn-owner'})), 'no error', 'which can add it again');
+    $plugin->free_image('both', $first, $own);
+    $plugin->on_delete_hook('both', $scfg);
+    like(error_of(sub { add_storage('both') }), $hint, 'only the owner gives up the names');
+    $plugin->on_delete_hook('both', $first);
+    my @children = map { fork || _exit(error_of(sub { add_storage('both') }) eq 'no error' ? 0 : 1) } 1 .. 3;
+    is(scalar(grep { waitpid($_, 0) && !$? } @children), 1, 'then one of three gets them');
+
+    local $SIG{__WARN__} = sub ($warning) { like($warning, qr/pve:both:owner may remain/, 'a lost cluster is named') };
+    is(error_of(sub { $plugin->on_delete_hook('both', { 'cairn-cluster' => 'absent' }) }), 'no error', 'and left');
+};
+
+subtest 'a storage from before there were owners' => sub {
+    like(error_of(sub { add_storage('fast') }), qr/--cairn-owner legacy/, 'has its disks before its upgrade');
+    is(refusal('fast', $scfg), 'no error', 'and after it');
+    is(refusal('empty', $scfg), 'no error', 'an empty one works');
+    like(error_of(sub { add_storage('empty') }), qr/--cairn-owner legacy/, 'and has then claimed its names');
+    is(refusal('unmarked', { $scfg->%*, 'cairn-template' => 'tin' }), 'no error', 'it works if it can create nothing');
 };
 
 subtest 'concurrent activations' => sub {

@@ -37,6 +37,8 @@ my $RESIZE_SECONDS    = 15;
 my $STREAM_FORMAT     = 'raw+size';   # The size in 8 bytes, little-endian, and then the content.
 my $COPY_BYTES        = 1 << 20;
 my $DEVICE_DIR        = '/dev/cairn';
+my $OWNER_TAG         = 'proxmox.owner';
+my $LEGACY_OWNER      = 'legacy';     # Of every storage that was added before there were owners.
 
 # At shutdown, the guests stop first and the cluster's servers last.
 my @UNIT_ORDER = (
@@ -78,6 +80,11 @@ sub properties (@) {
             type        => 'string',
             pattern     => '[a-zA-Z0-9_-]{1,63}',
         },
+        'cairn-owner' => {
+            description => 'Only storages with the same owner share disks. A new storage gets a random one.',
+            type        => 'string',
+            pattern     => '[a-z0-9]{1,32}',
+        },
         'cairn-prefix' => {
             description => 'Tells apart the Proxmox VE clusters that share a Cairn cluster.',
             type        => 'string',
@@ -102,7 +109,7 @@ sub options (@) {
         'cairn-cluster'  => { fixed => 1 },
         'cairn-prefix'   => { fixed => 1, optional => 1 },
         'cairn-template' => { optional => 1 },
-        map { $_ => { optional => 1 } } qw(bwlimit cairn-transport content disable format nodes shared),
+        map { $_ => { optional => 1 } } qw(bwlimit cairn-owner cairn-transport content disable format nodes shared),
     };
 }
 
@@ -112,12 +119,16 @@ sub check_config ($class, $storeid, $config, $create, @rest) {
     return $checked;
 }
 
-# Proxmox VE saves a storage even if it cannot be used. A node that will not use it need not know the cluster.
+# A node that will not use a storage need not know the cluster.
+sub _is_for_this_node ($scfg) {
+    my $nodes = $scfg->{nodes} or return 1;
+    require PVE::INotify;
+    return $nodes->{ PVE::INotify::nodename() };
+}
+
+# Proxmox VE saves a storage even if it cannot be used.
 sub _check_settings ($storeid, $scfg) {
-    if (my $nodes = $scfg->{nodes}) {
-        require PVE::INotify;
-        return if !$nodes->{ PVE::INotify::nodename() };
-    }
+    return if !_is_for_this_node($scfg);
     my ($cluster, $template) = $scfg->@{qw(cairn-cluster cairn-template)};
     if (!eval { __PACKAGE__->status($storeid, $scfg) }) {
         chomp(my $reason = $@);
@@ -129,8 +140,17 @@ sub _check_settings ($storeid, $scfg) {
 
 sub on_add_hook ($class, $storeid, $scfg, @) {
     _check_settings($storeid, $scfg);
-    # Proxmox VE saves this change. In `check_config`, it would also apply to every storage that is read.
+    # Proxmox VE saves these changes. In `check_config`, they would also apply to every storage that is read.
     $scfg->{'cairn-transport'} //= 'device';
+    $scfg->{'cairn-owner'}     //= _new_owner();
+    _claim($scfg, $storeid) if _is_for_this_node($scfg);
+    return;
+}
+
+# A storage can be removed while its cluster is gone.
+sub on_delete_hook ($class, $storeid, $scfg, @) {
+    return if !_is_for_this_node($scfg) || eval { _release($scfg, $storeid); 1 };
+    warn 'the volume ' . _marker_name($scfg, $storeid) . " may remain: $@";    ## no critic (RequireCarping)
     return;
 }
 
@@ -196,10 +216,10 @@ sub _project ($scfg) {
     return first { $_->{name} eq _prefix($scfg) } _query($scfg, 'project', 'list')->@*;
 }
 
-sub _new_volume_options ($scfg, $vmid) {
+sub _new_volume_options ($scfg, $tag) {
     my $template = $scfg->{'cairn-template'};
     my @project  = _project($scfg) ? '--tag=cairn.project=' . _prefix($scfg) : ();
-    return ('--tag=' . _vm_tag($scfg, $vmid), @project, $template ? "--template=$template" : ());
+    return ("--tag=$tag", @project, $template ? "--template=$template" : ());
 }
 
 sub _check_owner ($volname, $vmid) {
@@ -225,12 +245,15 @@ sub _volumes ($scfg, $storeid) {
     return { map { $_->{name} =~ /\A\Q$start\E((?:vm|base)-\d+-[\w.-]+)\z/a ? ($1 => $_) : () } $all->@* };
 }
 
-sub _find_volume ($scfg, $storeid, $volname) {
-    my $name = _volume_name($scfg, $storeid, $volname);
+sub _find ($scfg, $name) {
     return eval { _query($scfg, 'volume', 'info', '--brief', $name) } // do {
         die $@ if $@ !~ /volume `\Q$name\E` does not exist/;    ## no critic (RequireCarping)
         undef;
     };
+}
+
+sub _find_volume ($scfg, $storeid, $volname) {
+    return _find($scfg, _volume_name($scfg, $storeid, $volname));
 }
 
 sub _volume ($scfg, $storeid, $volname) {
@@ -239,6 +262,58 @@ sub _volume ($scfg, $storeid, $volname) {
 
 sub _snapshots ($scfg, $storeid, $volname) {
     return { map { $_->{name} => $_ } _query($scfg, 'snapshot', 'list', _volume_name($scfg, $storeid, $volname))->@* };
+}
+
+# Owners
+#
+# Two Proxmox VE clusters with the same prefix and storage id would give their disks the same names. An empty volume,
+# which only one of them can create, says whose these names are.
+
+sub _new_owner () {
+    open my $random, '<:raw', '/dev/urandom' or die "cannot open /dev/urandom: $!\n";
+    my ($owner) = unpack('H*', _read_exactly($random, 8)) =~ /(\w+)/;    # The match removes the taint.
+    close $random or die "cannot close /dev/urandom: $!\n";
+    return $owner;
+}
+
+sub _owner ($scfg) {
+    return $scfg->{'cairn-owner'} // $LEGACY_OWNER;
+}
+
+sub _marker_name ($scfg, $storeid) {
+    return _prefix($scfg) . ":$storeid:owner";
+}
+
+sub _marked_owner ($scfg, $storeid) {
+    my $marker = _find($scfg, _marker_name($scfg, $storeid));
+    return $marker && ($marker->{tags}{$OWNER_TAG} // $LEGACY_OWNER);
+}
+
+# Returns the owner afterwards, which may be another.
+sub _mark ($scfg, $storeid) {
+    my ($name, $owner) = (_marker_name($scfg, $storeid), _owner($scfg));
+    # Disks without a marker are those of a cluster that has not been upgraded yet.
+    return $LEGACY_OWNER if $owner ne $LEGACY_OWNER && _volumes($scfg, $storeid)->%*;
+    my @options = _new_volume_options($scfg, "$OWNER_TAG=$owner");
+    return $owner if eval { _cairn($scfg, 'volume', 'create', $name, $BLOCK_SIZE, @options); 1 };
+    chomp(my $reason = $@);
+    # A full quota must not take the disks from an upgraded storage.
+    return _marked_owner($scfg, $storeid)
+        // ($owner eq $LEGACY_OWNER ? $owner : die "cannot create the volume $name: $reason\n");
+}
+
+sub _claim ($scfg, $storeid) {
+    my $owner = _marked_owner($scfg, $storeid) // _mark($scfg, $storeid);
+    return if $owner eq _owner($scfg);
+    my $names = _prefix($scfg) . ":$storeid:*";
+    die "the volumes $names belong to another Proxmox VE cluster; add the storage with another --cairn-prefix, "
+        . "or set --cairn-owner $owner if they are this cluster's\n";
+}
+
+sub _release ($scfg, $storeid) {
+    return if (_marked_owner($scfg, $storeid) // q{}) ne _owner($scfg) || _volumes($scfg, $storeid)->%*;
+    _cairn($scfg, 'volume', 'delete', '--yes', _marker_name($scfg, $storeid));
+    return;
 }
 
 # NBD servers
@@ -496,7 +571,9 @@ sub _device_size ($device) {
 
 # The storage
 
-sub activate_storage (@) {
+# Proxmox VE calls this before it lists, creates, activates or deletes a disk.
+sub activate_storage ($class, $storeid, $scfg, @) {
+    _claim($scfg, $storeid);
     return 1;
 }
 
@@ -534,8 +611,9 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $kib) {
     die "unsupported format '$format': Cairn stores raw disks\n" if $format ne 'raw';
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     _check_owner($volname, $vmid);
-    my $name = _volume_name($scfg, $storeid, $volname);
-    _cairn($scfg, 'volume', 'create', $name, _whole_blocks($kib * 1024), _new_volume_options($scfg, $vmid));
+    my $name    = _volume_name($scfg, $storeid, $volname);
+    my @options = _new_volume_options($scfg, _vm_tag($scfg, $vmid));
+    _cairn($scfg, 'volume', 'create', $name, _whole_blocks($kib * 1024), @options);
     return $volname;
 }
 
@@ -567,8 +645,9 @@ sub create_base ($class, $storeid, $scfg, $volname) {
 sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef) {
     my $source = _export_name($scfg, $storeid, $volname, $snap);
     die "'$volname' is neither a base image nor a snapshot\n" if $source !~ /\@/;
-    my $clone = $class->find_free_diskname($storeid, $scfg, $vmid);
-    _cairn($scfg, 'volume', 'clone', $source, _volume_name($scfg, $storeid, $clone), _new_volume_options($scfg, $vmid));
+    my $clone   = $class->find_free_diskname($storeid, $scfg, $vmid);
+    my @options = _new_volume_options($scfg, _vm_tag($scfg, $vmid));
+    _cairn($scfg, 'volume', 'clone', $source, _volume_name($scfg, $storeid, $clone), @options);
     return $clone;
 }
 
