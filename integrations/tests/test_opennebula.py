@@ -12,11 +12,13 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+from cairn_opennebula.datastore import Datastore
 from cairn_opennebula.main import install, main
 from support import CHAP_SECRET, DEAD_URL, URL, api, names, new_chap_user, new_token, qemu_io
 
 STAND_INS = Path(__file__).absolute().with_name("opennebula")
 MIB = 1 << 20
+IMAGE_TAGS = {"cairn.sector-size", "opennebula.owner"}
 
 
 def elements(**fields):
@@ -30,7 +32,7 @@ class Installation(unittest.TestCase):
         environment["CAIRN_OPENNEBULA_CONFIG"] = str(self.root / "cairn.conf")
         environment["ONE_LOCATION"] = str(self.root)
         self.enterContext(mock.patch.dict(os.environ, environment))
-        for directory in ("a/etc/iscsi", "b/etc/iscsi", "c/etc/iscsi", "remotes/datastore", "public", "var"):
+        for directory in ("a/etc/iscsi", "b/etc/iscsi", "c/etc/iscsi", "remotes/datastore", "public", "var/.one"):
             (self.root / directory).mkdir(parents=True)
         for host in "abc":
             (self.root / host / "etc/iscsi/initiatorname.iscsi").write_text(f"InitiatorName=iqn.2026-01.org.x:{host}\n")
@@ -41,6 +43,7 @@ class Installation(unittest.TestCase):
         install(program, self.root / "remotes")
         (self.token_id, self.token), self.chap_user = new_token(), new_chap_user()
         self.configure(URL)
+        self.become("first")
         self.before = names("/volumes"), names("/iscsi/targets")
 
     def tearDown(self):
@@ -49,6 +52,14 @@ class Installation(unittest.TestCase):
     def configure(self, url, extra=""):
         text = f"[cairn]\napi_urls = {url}\napi_token = {self.token}\napi_retries = 0\nlock_dir = {self.root}\n"
         (self.root / "cairn.conf").write_text(f"{text}chap_user={self.chap_user}\nchap_secret={CHAP_SECRET}\n{extra}")
+
+    def become(self, key: str, *sources: str, zone: int = 0) -> None:
+        """Makes the following calls those of the installation with this key and these images."""
+        (self.root / "var/.one/one_key").write_text(f"{key}\n")
+        federation = f"MASTER_ONED=,MODE=STANDALONE,SERVER_ID=-1,ZONE_ID={zone}"
+        (self.root / "var/config").write_text(f"FEDERATION={federation}\nSCRIPTS_REMOTE_DIR={STAND_INS}\n")
+        images = "".join(f"<IMAGE>{elements(SOURCE=it)}</IMAGE>" for it in sources)
+        (self.root / "images.xml").write_text(f"<IMAGE_POOL>{images}</IMAGE_POOL>")
 
     def call(self, action, arguments, stdin="", error=None):
         """Runs an action in this process, which saves the start of an interpreter."""
@@ -168,7 +179,7 @@ class DriversTest(Installation):
     def remove_machine(self, host, vm_id):
         for disk_id in (1, 2):
             self.tm("delete", f"{host}:{self.directory(host, vm_id)}/disk.{disk_id}", vm_id)
-            self.assertLessEqual(set(api("GET", f"/volumes/one-{vm_id + disk_id}")["tags"]), {"cairn.sector-size"})
+            self.assertLessEqual(set(api("GET", f"/volumes/one-{vm_id + disk_id}")["tags"]), IMAGE_TAGS)
             self.ds("rm", vm_id + disk_id, SOURCE=f"one-{vm_id + disk_id}")
         self.assertEqual(list(self.root.glob("?/dev/sd*")), [], "no host is logged in")
 
@@ -212,7 +223,6 @@ class DriversTest(Installation):
 
     def test_the_migrate_action_prepares_every_disk_and_undoes_a_failed_attempt(self):
         vm, disks = self.machine_with_three_disks(30)
-        (self.root / "var/config").write_text(f"PORT=2633\nSCRIPTS_REMOTE_DIR={STAND_INS}\n")
 
         def migrate(old, new, vm=vm, error=None):
             text = f"<DATA>{elements(DISK_TARGET_PATH=self.directory(new, 30))}{vm}</DATA>"
@@ -253,7 +263,7 @@ class DriversTest(Installation):
             self.assertTrue(self.can("a", self.target("a", 9), f"write -P {snapshot + 1} 4M 4k"))
             self.tm("snap_create", self.place("a", 9), snapshot, 9)
         self.tm("mvds", self.place("a", 9), "one-3", 9)
-        self.assertEqual(api("GET", "/volumes/one-3")["tags"], {"cairn.sector-size": "512"})
+        self.assertEqual(set(api("GET", "/volumes/one-3")["tags"]), IMAGE_TAGS)
         self.ds("snap_delete", 3, SOURCE="one-3", TARGET_SNAPSHOT=2)
         self.ds("snap_revert", 3, SOURCE="one-3", TARGET_SNAPSHOT=2, error="not_found")
         self.ds("snap_revert", 3, SOURCE="one-3", TARGET_SNAPSHOT=0)
@@ -294,6 +304,52 @@ class DriversTest(Installation):
         self.configure(URL)
         api("DELETE", f"/tokens/{self.token_id}")
         self.ds("mkfs", 5, SIZE=8, error="unauthenticated")
+
+    def test_a_second_installation_gets_neither_the_prefix_nor_the_disks_of_the_first(self) -> None:
+        self.ds("mkfs", 40, SIZE=8)
+        self.vm(41, SOURCE="one-40", SIZE=8)
+        self.tm("clone", "front:one-40", self.place("a", 41), 41)
+        self.tm("cpds", self.place("a", 41), self.ds("mkfs", 42, FORMAT="save_as"), -1, 41)
+        owner = api("GET", "/volumes/one-40")["tags"]["opennebula.owner"]
+        refusal = f"set another prefix in cairn.conf, or set owner = {owner}"
+        for key, zone in (("second", 0), ("first", 100)):
+            self.become(key, "one-40", zone=zone)
+            self.ds("mkfs", 43, SIZE=8, error=refusal)
+            for image in (40, 42):
+                self.ds("rm", image, SOURCE=f"one-{image}", error=refusal)
+            self.tm("delete", self.place("a", 41), 41, error=refusal)
+        self.assertEqual(names("/volumes") - self.before[0], {"one-40", "one-40-41-0", "one-42"})
+        self.configure(URL, "prefix = ne")
+        self.ds("rm", 40, SOURCE=self.ds("mkfs", 40, SIZE=8))
+        self.configure(URL, f"owner = {owner}")
+        self.tm("delete", self.place("a", 41), 41)
+        for image in (40, 42):
+            self.ds("rm", image, SOURCE=f"one-{image}")
+
+    def test_installations_keep_the_images_that_they_had_before_there_were_owners(self) -> None:
+        for image in (50, 51):
+            api("POST", "/volumes", {"name": f"one-{image}", "size": 8 * MIB})
+        self.become("new")
+        self.ds("mkfs", 52, SIZE=8, error="belongs to another installation")
+        for key, image in (("first", 50), ("second", 51)):
+            self.become(key, f"one-{image}")
+            self.ds("clone", image + 2, PATH=f"one-{image}")
+        for key, image in (("first", 50), ("second", 51)):
+            self.become(key)
+            for it in (image, image + 2):
+                self.ds("rm", it, SOURCE=f"one-{it}")
+
+    def test_an_import_that_loses_its_name_to_another_installation_deletes_nothing(self) -> None:
+        theirs = {"name": "one-60", "size": 8 * MIB, "tags": {"opennebula.owner": "second"}}
+
+        def download(_: Datastore, file: Path) -> None:
+            api("POST", "/volumes", theirs)
+            file.write_bytes(bytes(8 * MIB))
+
+        with mock.patch.object(Datastore, "_download", download):
+            self.ds("cp", 60, error="belongs to another installation")
+        self.assertIn("one-60", names("/volumes"))
+        api("DELETE", "/volumes/one-60")
 
     def test_of_two_processes_that_create_one_image_the_second_fails_and_deletes_nothing(self):
         command = [self.root / "remotes/datastore/cairn/mkfs", self.message(ID=6, SIZE=8), "6"]

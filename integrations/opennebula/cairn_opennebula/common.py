@@ -3,6 +3,8 @@
 import configparser
 import contextlib
 import fcntl
+import functools
+import hashlib
 import os
 import re
 import subprocess
@@ -10,11 +12,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
-from cairn_client import connect
+from cairn_client import connect, volumes
 
 MIB = 1 << 20
 BASE_SNAPSHOT = "base"
 """The snapshot of an image from which disks are cloned. It is deleted when the image may change."""
+OWNER_TAG = "opennebula.owner"
+"""The installation that has created an image. Older releases did not set it."""
 
 
 class DriverError(Exception):
@@ -44,16 +48,37 @@ class Site:
         if transport not in ("iscsi", "native"):
             raise DriverError(f"{path}: transport is either iscsi or native")
         self.is_native = transport == "native"
+        self._owner = conf.get("owner")
         self.project = conf.get("project")
         self.chap_user, self.chap_secret = conf.get("chap_user"), conf.get("chap_secret", "")
         self.lock_dir = Path(conf.get("lock_dir", "/var/lock/one"))
         self.client = connect(urls, token, ca_file=conf.get("api_ca_file"), retries=retries)
 
+    @functools.cached_property
+    def owner(self) -> str:
+        """What the front-ends of one zone have in common. The zones of a federation may share oned's key."""
+        if self._owner:
+            return self._owner
+        zone = re.search(r"\bZONE_ID=([0-9]+)", oned_setting("FEDERATION"))
+        key = (_oned_directory() / ".one/one_key").read_text().strip()
+        return hashlib.sha256(f"cairn {zone[1] if zone else 0} {key}".encode()).hexdigest()[:16]
+
     def image(self, source: str) -> str:
         """Returns the name of an image's volume, after checking that it belongs to this installation."""
         if not re.fullmatch(rf"{self.prefix}-[0-9]+", source):
             raise DriverError(f"{source!r} is not an image of this driver; those are named {self.prefix}-ID")
+        volume = volumes.find(self.client, source)
+        owner = volume.tags.to_dict().get(OWNER_TAG) if volume else None
+        if owner and owner != self.owner:
+            raise self.foreign(source, owner)
         return source
+
+    def foreign(self, volume: str, owner: str | None) -> DriverError:
+        otherwise = f"set owner = {owner}" if owner else "delete it"
+        return DriverError(
+            f"the volume {volume} belongs to another installation of OpenNebula; set another prefix in cairn.conf, "
+            f"or {otherwise} if it is this installation's"
+        )
 
     @contextlib.contextmanager
     def lock(self, volume: str) -> Iterator[None]:
@@ -61,6 +86,20 @@ class Site:
         with (self.lock_dir / f"cairn-{volume}.lock").open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
+
+
+def _oned_directory() -> Path:
+    location = os.environ.get("ONE_LOCATION")
+    return Path(location, "var") if location else Path("/var/lib/one")
+
+
+def oned_setting(name: str) -> str:
+    """Returns one of the settings that oned writes for its drivers."""
+    path = _oned_directory() / "config"
+    found = re.search(rf"^{name}\s*=\s*(\S+)", path.read_text(), re.MULTILINE)
+    if not found:
+        raise DriverError(f"{path} lacks {name}")
+    return found[1]
 
 
 def snapshot_name(snapshot_id: str) -> str:

@@ -4,17 +4,19 @@ import base64
 import binascii
 import contextlib
 import json
+import re
 import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from cairn_client import CairnError, attachments, exports, unwrap, volumes
+from cairn_client import CairnError, attachments, exports, pages, unwrap, volumes
 from cairn_client.generated.api.cluster import get_cluster
-from cairn_client.generated.models import NewVolume
+from cairn_client.generated.api.volumes import list_volumes
+from cairn_client.generated.models import NewVolume, NewVolumeTags
 
-from .common import BASE_SNAPSHOT, MIB, DriverError, Site, number, parse_xml, run, snapshot_name
+from .common import BASE_SNAPSHOT, MIB, OWNER_TAG, DriverError, Site, number, parse_xml, run, snapshot_name
 
 ACTIONS = ("clone", "cp", "mkfs", "monitor", "rm", "snap_delete", "snap_flatten", "snap_revert")
 # VMDK is missing because its descriptors can name any file of the front-end.
@@ -114,6 +116,7 @@ class Datastore:
     def _new_image(self) -> Iterator[str]:
         """Yields an unused name. OpenNebula does not learn it if the action fails, so the volume is then deleted."""
         name = f"{self._site.prefix}-{number(self._field('IMAGE/ID'))}"
+        self._check_prefix()
         with self._site.lock(name):
             if volumes.find(self._client, name):
                 raise DriverError(f"the volume {name} exists already; does another installation use this prefix?")
@@ -121,6 +124,8 @@ class Datastore:
                 yield name
             except Exception as error:
                 try:
+                    # Another installation may have taken the name meanwhile.
+                    self._site.image(name)
                     exports.withdraw(self._client, name, force=True)
                     attachments.withdraw(self._client, name)
                     volumes.remove(self._client, name)
@@ -128,9 +133,23 @@ class Datastore:
                     raise DriverError(f"{error}; delete the volume {name} if it exists") from None
                 raise
 
+    def _check_prefix(self) -> None:
+        """A prefix is free, or in use by this installation. Two that have shared one before their upgrade go on."""
+        start = f"{self._site.prefix}-"
+        found = pages(lambda cursor: list_volumes.sync(client=self._client, search=start, cursor=cursor))
+        owners = {it.name: it.tags.to_dict().get(OWNER_TAG) for it in found if re.fullmatch(f"{start}[0-9]+", it.name)}
+        if not owners or self._site.owner in owners.values():
+            return
+        if None in owners.values():
+            sources = parse_xml(run("oneimage", "list", "--xml")).iterfind("IMAGE/SOURCE")
+            if any(it.text in owners and not owners[it.text] for it in sources):
+                return
+        raise self._site.foreign(*next(iter(owners.items())))
+
     def _new_volume(self, name: str, **source: Any) -> NewVolume:
         template = self._field("DATASTORE/TEMPLATE/CAIRN_TEMPLATE") or None
-        return NewVolume(name=name, template=template, **source)
+        tags = NewVolumeTags.from_dict({OWNER_TAG: self._site.owner})
+        return NewVolume(name=name, template=template, tags=tags, **source)
 
     @contextlib.contextmanager
     def _staging(self) -> Iterator[Path]:

@@ -6,17 +6,14 @@ of a machine's first disk. OpenNebula can run this action in place of its own, a
 
 import base64
 import binascii
-import os
-import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 from cairn_client import CairnError
 
-from .common import DriverError, Site, parse_xml
+from .common import DriverError, Site, oned_setting, parse_xml
 from .transfer import DRIVER_NAME, Transfer, ssh_command
 
 ACTION = "migrate_cairn"
@@ -32,7 +29,7 @@ def migrate(hypervisor: str, arguments: list[str], encoded_message: str) -> None
     except binascii.Error as error:
         raise DriverError(f"the message from OpenNebula is not Base64: {error}") from None
     message = parse_xml(text)
-    script = f"{_scripts_of_hosts()}/vmm/{hypervisor}/migrate"
+    script = f"{oned_setting('SCRIPTS_REMOTE_DIR')}/vmm/{hypervisor}/migrate"
     # The old host logs in to the new one with the front-end's key.
     options = ("-oForwardAgent=yes", "-oControlMaster=no", "-oControlPath=none")
     command = ssh_command(old_host, shlex.join([script, *arguments]), *options)
@@ -55,13 +52,3 @@ def _finish(action: Callable[..., None], move: tuple[str, ...]) -> None:
         action(*move)
     except (CairnError, DriverError, OSError) as error:
         print(f"ERROR: both hosts may still have access to the disks: {error}", file=sys.stderr)
-
-
-def _scripts_of_hosts() -> str:
-    """Returns SCRIPTS_REMOTE_DIR from the settings that oned writes for its drivers."""
-    location = os.environ.get("ONE_LOCATION")
-    path = Path(location, "var/config") if location else Path("/var/lib/one/config")
-    found = re.search(r"^SCRIPTS_REMOTE_DIR\s*=\s*(\S+)", path.read_text(), re.MULTILINE)
-    if not found:
-        raise DriverError(f"{path} lacks SCRIPTS_REMOTE_DIR")
-    return found[1]

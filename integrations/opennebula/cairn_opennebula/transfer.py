@@ -12,7 +12,7 @@ from xml.etree.ElementTree import Element
 from cairn_client import CairnError, attachments, exports, ignoring, volumes
 from cairn_client.generated.models import NewVolume, NewVolumeTags
 
-from .common import BASE_SNAPSHOT, MIB, DriverError, Site, number, parse_xml, run, snapshot_name
+from .common import BASE_SNAPSHOT, MIB, OWNER_TAG, DriverError, Site, number, parse_xml, run, snapshot_name
 
 ACTIONS = (
     *("clone", "cpds", "delete", "ln", "mv", "mvds", "resize"),
@@ -127,6 +127,7 @@ class Transfer:
     def cpds(self, place: str, image: str, snapshot_id: str, vm_id: str, *_: str) -> None:
         with self._disk(place, vm_id) as disk:
             new = self._like_image(self._site.image(image), disk.image)
+            new.tags = NewVolumeTags.from_dict({OWNER_TAG: self._site.owner})
             if snapshot_id == "-1":
                 volumes.clone(self._client, disk.volume, new)
             else:
