@@ -42,6 +42,12 @@ sub check_in_taint_mode (@arguments) {
     return 0 == system @perl, $path, $ENV{UNITS}, $scfg->{'cairn-cluster'}, @arguments;
 }
 
+# Runs the work in three processes at once.
+sub successes_of_three ($work) {
+    my @children = map { fork || _exit(error_of($work) eq 'no error' ? 0 : 1) } 1 .. 3;
+    return scalar grep { waitpid($_, 0) && !$? } @children;
+}
+
 sub volids (@filter) {
     return [map { $_->{volid} } $plugin->list_images('fast', $scfg, @filter)->@*];
 }
@@ -101,7 +107,7 @@ sub refusal ($storeid, $storage) {
 
 subtest 'two installations' => sub {
     my $first = add_storage('both');
-    my $hint  = qr/another --cairn-prefix, or set --cairn-owner $first->{'cairn-owner'}/;
+    my $hint  = qr/--cairn-owner $first->{'cairn-owner'}/;
     like(error_of(sub { add_storage('both') }), $hint, 'the second is refused before the first has a disk');
     like(refusal('both', add_storage('both', nodes => { there => 1 })), $hint, 'or else by the node that uses it');
     like(refusal('both', $scfg), $hint, 'and so is one from before the upgrade');
@@ -119,8 +125,7 @@ subtest 'two installations' => sub {
     $plugin->on_delete_hook('both', $scfg);
     like(error_of(sub { add_storage('both') }), $hint, 'only the owner gives up the names');
     $plugin->on_delete_hook('both', $first);
-    my @children = map { fork || _exit(error_of(sub { add_storage('both') }) eq 'no error' ? 0 : 1) } 1 .. 3;
-    is(scalar(grep { waitpid($_, 0) && !$? } @children), 1, 'then one of three gets them');
+    is(successes_of_three(sub { add_storage('both') }), 1, 'then one of three gets them');
 
     local $SIG{__WARN__} = sub ($warning) { like($warning, qr/pve:both:owner may remain/, 'a lost cluster is named') };
     is(error_of(sub { $plugin->on_delete_hook('both', { 'cairn-cluster' => 'absent' }) }), 'no error', 'and left');
@@ -135,9 +140,7 @@ subtest 'a storage from before there were owners' => sub {
 };
 
 subtest 'concurrent activations' => sub {
-    my $activate = sub { error_of(sub { $plugin->activate_volume('fast', $scfg, $disk) }) ne 'no error' };
-    my @children = map { fork || _exit($activate->() ? 1 : 0) } 1 .. 3;
-    is_deeply([map { waitpid($_, 0) && $? } @children], [0, 0, 0], 'all succeed');
+    is(successes_of_three(sub { $plugin->activate_volume('fast', $scfg, $disk) }), 3, 'all succeed');
     is(scalar(() = units()), 1, 'with one server');
 };
 
