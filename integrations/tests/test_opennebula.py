@@ -4,11 +4,13 @@ import base64
 import contextlib
 import io
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import unittest
+import uuid
 from pathlib import Path
 from unittest import mock
 
@@ -17,8 +19,14 @@ from cairn_opennebula.main import install, main
 from support import CHAP_SECRET, DEAD_URL, URL, api, names, new_chap_user, new_token, qemu_io
 
 STAND_INS = Path(__file__).absolute().with_name("opennebula")
+GUIDE = Path(__file__).absolute().parents[2] / "docs/guide/opennebula.md"
 MIB = 1 << 20
 IMAGE_TAGS = {"cairn.sector-size", "opennebula.owner"}
+
+
+def deploy_id(vm_id: int) -> str:
+    """OpenNebula knows a domain by its UUID."""
+    return str(uuid.UUID(int=vm_id))
 
 
 def elements(**fields):
@@ -87,7 +95,7 @@ class Installation(unittest.TestCase):
 
     def vm(self, vm_id, state=3, **disk):
         disks = f"<DISK>{elements(DISK_ID=0, TM_MAD='cairn', **disk)}</DISK><DISK>{elements(DISK_ID=1)}</DISK>"
-        head = elements(LCM_STATE=state, DEPLOY_ID=f"one-{vm_id}")
+        head = elements(LCM_STATE=state, DEPLOY_ID=deploy_id(vm_id))
         (self.root / f"vm-{vm_id}.xml").write_text(f"<VM>{head}<TEMPLATE>{disks}</TEMPLATE></VM>")
 
     def directory(self, host, vm_id):
@@ -107,6 +115,13 @@ class Installation(unittest.TestCase):
         path = self.root / "public" / name
         subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", *options, path, "8M"], check=True)
         return path
+
+
+class GuideTest(unittest.TestCase):
+    def test_live_snapshots_are_enabled_for_emulated_machines_too(self) -> None:
+        """OpenNebula refuses one unless the pair of the host's VM_MAD and the disk's TM_MAD is listed."""
+        pairs = re.findall(r"`([^`]+)`\sto\s`LIVE_DISK_SNAPSHOTS`", GUIDE.read_text())
+        self.assertEqual(" ".join(pairs).split(), ["kvm-cairn", "qemu-cairn"])
 
 
 class DriversTest(Installation):
@@ -136,8 +151,9 @@ class DriversTest(Installation):
         self.configure(URL)
         self.assertTrue(self.can("b", self.target("b", 7), "read -P 2 0 4k"))
         self.tm("resize", self.place("b", 7), 32, 7)
+        (self.root / "b/domains").write_text(f"{deploy_id(7)} one-7\n")
         self.tm("snap_create_live", self.place("b", 7), 0, 7)
-        calls = [f"rescan {target[1]}", "domfsfreeze one-7", "domfsthaw one-7"]
+        calls = [f"rescan {target[1]}", f"domfsfreeze {deploy_id(7)}", f"domfsthaw {deploy_id(7)}"]
         self.assertEqual((self.root / "b/calls").read_text().splitlines(), calls)
         self.assertTrue(self.can("b", target, "write -P 3 0 4k", "write 31M 4k"))
 
