@@ -70,15 +70,16 @@ interface DialogProps {
 export function Dialog({ title, children, footer, onSubmit }: DialogProps) {
   const id = useId();
   const element = useRef<HTMLDialogElement>(null);
+  // Without a field the focus is on the harmless button. Close is not, beside a secret that is shown once.
+  const first = footer ? "input, select, footer button" : "input, select, .command button, footer button";
   useEffect(() => {
     const opener = document.activeElement;
     element.current?.showModal();
-    // Without a field the focus is on the harmless button.
-    element.current?.querySelector<HTMLElement>("input, select, footer button")?.focus();
+    element.current?.querySelector<HTMLElement>(first)?.focus();
     return () => {
       if (opener instanceof HTMLElement) opener.focus();
     };
-  }, []);
+  }, [first]);
   const submit = (event: FormEvent) => {
     event.preventDefault();
     onSubmit?.();

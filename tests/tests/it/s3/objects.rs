@@ -199,9 +199,8 @@ fn bad_input(s3: &S3) {
     s3.put(&format!("/bodies/{}", "k".repeat(1025)), "").fails(400, "KeyTooLongError");
     s3.anonymous().get("/bodies/abc?acl&acl&Signature=c2ln").fails(400, "InvalidRequest");
     s3.get("/bodies?website").fails(404, "NoSuchWebsiteConfiguration");
-    let encryption = "<ObjectEncryption><SSE-KMS><KMSKeyArn>a</KMSKeyArn></SSE-KMS></ObjectEncryption>";
     for query in ["encryption", "renameObject", "uploadId=1"] {
-        s3.put(&format!("{target}?{query}"), encryption).fails(501, "NotImplemented");
+        s3.put(&format!("{target}?{query}"), "other").fails(501, "NotImplemented");
         assert!(s3.delete(&format!("{target}?{query}")).status >= 400);
     }
     let in_cdata = "<Delete><Object><Key>abc<![CDATA[d]]></Key></Object></Delete>";

@@ -52,7 +52,8 @@ fn wait_for_arrival(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> boo
 
 fn wait_for_health(cluster: &Cluster, volume: &str, health: &str) {
     poll(&format!("{volume} is {health}"), HANGS, || {
-        (json(cluster, &format!("volume show {volume}"))["health"] == health).then_some(())
+        let list = json(cluster, "volume list --health");
+        list.as_array()?.iter().any(|it| it["name"] == volume && it["health"] == health).then_some(())
     });
 }
 
@@ -80,9 +81,11 @@ fn an_import_is_written_and_read_while_it_arrives_through_kills_of_all_that_take
     let early = disk.snapshot(&cluster, "early");
     done(&cluster, "volume clone vm@early clone");
     check(&mut cluster, "clone", &early);
-    let stream = cluster.beside("stream");
-    done(&cluster, &format!("snapshot send vm@early {}", stream.display()));
-    done(&cluster, &format!("snapshot receive received {}", stream.display()));
+    cluster.tool(
+        "bash",
+        &["-o", "pipefail", "-c", "cairn snapshot send vm@early | cairn snapshot receive received"],
+        HANGS,
+    );
     check(&mut cluster, "received@early", &early);
     done(&cluster, &format!("backup target add nas {}", cluster.beside("target").display()));
     done(&cluster, "backup create vm@early");
@@ -140,7 +143,7 @@ fn a_backup_is_used_while_it_is_restored_and_becomes_a_snapshot_for_a_rollback()
     done(&cluster, "backup restore vm --into vm@saved");
     assert!(snapshot_names(&cluster, "vm").contains(&"saved".to_owned()));
     check(&mut cluster, "vm", &newer);
-    done(&cluster, "snapshot rollback vm@saved --yes");
+    done(&cluster, "volume rollback vm@saved --yes");
     check(&mut cluster, "vm", &saved);
 
     done(&cluster, "backup restore vm --name live --live --bandwidth-limit 16K");

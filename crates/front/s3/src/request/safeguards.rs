@@ -56,6 +56,14 @@ pub fn check_headers(headers: &HeaderMap) -> Result {
     }
 }
 
+/// Refuses `UpdateObjectEncryption`. Its document is not read, so `s3s` would complain of an empty one.
+pub fn check_encryption_update(request: &Parts, names_object: bool) -> Result {
+    if names_object && request.method == Method::PUT && parameter(&request.uri, "encryption").is_some() {
+        return Err(fail!(NotImplemented, "the encryption of an object changes only by a copy"));
+    }
+    Ok(())
+}
+
 /// Refuses the conditions of HTTP on a change that does not evaluate them.
 pub fn check_conditions(request: &Parts, names_object: bool) -> Result {
     let is_property = |name: &str| ["acl", "legal-hold", "retention", "tagging"].contains(&name);

@@ -119,12 +119,15 @@ fn original_uri(parts: &Parts) -> &Uri {
 }
 
 /// The name of the volume that a request addresses by its id. After a deletion nothing else tells what the id meant.
-pub fn volume_name(core: &Core, parts: &Parts) -> Option<String> {
+pub async fn volume_name(core: &Core, parts: &Parts) -> Option<String> {
     let is_elsewhere = parts.uri.query().is_some_and(|query| query.contains("cluster="));
-    let rest = parts.uri.path().strip_prefix(crate::routes::BASE)?.strip_prefix("/volumes/")?;
-    let id = rest.split('/').next()?.parse().ok().filter(|_| !is_elsewhere)?;
-    let name = core.cache.volumes().get(cairn_types::VolumeId(id))?.info.name.clone();
-    Some(name)
+    let (collection, rest) = parts.uri.path().strip_prefix(crate::routes::BASE)?.strip_prefix('/')?.split_once('/')?;
+    let id = cairn_types::VolumeId(rest.split('/').next()?.parse().ok().filter(|_| !is_elsewhere)?);
+    match collection {
+        "volumes" => core.cache.volumes().get(id).map(|volume| volume.info.name.clone()),
+        "trash" => cairn_admin::trash::former_name(&core.store, id).await.ok()?,
+        _ => None,
+    }
 }
 
 /// What to commit after a change. `revision` is that of [`Intent::begin`].

@@ -101,7 +101,8 @@ async fn change(
     next: Next,
 ) -> ApiResult<Response> {
     let idempotency = Idempotency::of(&secret, &parts, &body)?;
-    let intent = audit::Intent::new(audit::request(&caller, &parts, &body, audit::volume_name(&app, &parts)));
+    let volume = audit::volume_name(&app, &parts).await;
+    let intent = audit::Intent::new(audit::request(&caller, &parts, &body, volume));
     let mut batch = intent.begin();
     if let Some(idempotency) = &idempotency {
         match idempotency.claim(&app.store, batch).await? {

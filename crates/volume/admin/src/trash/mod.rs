@@ -57,6 +57,11 @@ fn store(local: &Local) -> Store {
     Handle::attach(&local.client, &local.cluster).store()
 }
 
+/// The name that a volume in the trash had.
+pub async fn former_name(store: &Store, volume: VolumeId) -> Result<Option<String>> {
+    Ok(store.get::<TrashRecord>(&key(volume)).await?.map(|record| record.value.name))
+}
+
 /// True for a volume in the trash.
 pub fn contains(info: &VolumeInfo) -> bool {
     holds(info.volume, &info.name)
