@@ -12,6 +12,7 @@ import sysconfig
 import tempfile
 import time
 import unittest
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -262,6 +263,23 @@ class ApiTest(unittest.TestCase):
         found = api("GET", "/volumes/exported")
         self.assertEqual((found["size"], "cinder.project" in found["tags"]), (4096, False))
         api("DELETE", "/volumes/exported")
+
+    def test_a_back_end_lists_no_volume_or_snapshot_of_another_owner(self) -> None:
+        # A second installation leaves only this in the cluster.
+        theirs = f"cinder-{uuid.uuid4()}"
+        api("POST", "/volumes", {"name": theirs, "size": GIB, "tags": {"cinder.project": "first"}})
+        ours, other_back_end = (f"cinder-{self.create(kind)['id']}" for kind in ("iscsi", "nvme"))
+        owners = {theirs, ours, other_back_end}
+        for name in owners:
+            api("POST", f"/volumes/{name}/snapshots", {"name": name})
+        for kind in ("volumes", "snapshots"):
+            self.assertEqual(self.manageable(kind).keys() & owners, {ours})
+        failed = self.manage(source_name=theirs)
+        self.assertEqual(failed["status"], "error")
+        cinder("DELETE", f"/volumes/{failed['id']}")
+        wait_until_gone(f"/volumes/{failed['id']}")
+        self.assertEqual(names(f"/volumes/{theirs}/snapshots"), {theirs})
+        api("DELETE", f"/volumes/{theirs}?snapshots=true")
 
     def test_os_brick_attaches_a_volume_over_nvme(self) -> None:
         volume = self.create("iscsi")

@@ -27,7 +27,7 @@ class Busy(Exception):
 
 class VolumeDriver:
     def __init__(self, configuration):
-        self.configuration = configuration
+        self.configuration, self.host, self.cluster_name = configuration, "node@cairn", None
 
 
 cinder = mock.MagicMock()
@@ -35,6 +35,7 @@ cinder.volume.driver.VolumeDriver = VolumeDriver
 cinder.exception.VolumeBackendAPIException = BackendError
 cinder.exception.ManageExistingInvalidReference = InvalidReference
 cinder.exception.VolumeIsBusy = Busy
+cinder.volume.volume_utils.paginate_entries_list = lambda entries: entries
 cinder.coordination.synchronized = lambda name: lambda function: function
 sys.modules.update({"cinder": cinder, "cinder.volume": cinder.volume, "oslo_config": cinder, "oslo_log": cinder})
 CairnDriver = importlib.import_module("cairn_cinder.driver").CairnDriver
@@ -93,6 +94,32 @@ class DriverTest(unittest.TestCase):
         driver.unmanage(volume)
         self.assertEqual(api("GET", "/volumes/cinder-managed")["tags"], {})
         api("DELETE", "/volumes/cinder-managed")
+
+    def test_the_volumes_of_another_installation_are_neither_listed_nor_managed(self) -> None:
+        driver, other = new_driver(URL), new_driver(URL)
+        ours, theirs, wanted = (new_volume(name, 1) for name in ("ours", "theirs", "wanted"))
+        for owner, volume in ((driver, ours), (other, theirs)):
+            owner.create_volume(volume)
+            self.addCleanup(owner.delete_volume, volume)
+            owner.create_snapshot(SimpleNamespace(id=volume.id, volume=volume))
+        cinder.objects.VolumeList.get_all.return_value = [ours]
+
+        def listed() -> set[str]:
+            entries = driver.get_manageable_volumes([ours]) + driver.get_manageable_snapshots([])
+            return {name for it in entries if (name := it["reference"]["source-name"]).endswith(("ours", "theirs"))}
+
+        self.assertEqual(listed(), {"cinder-ours", "snapshot-ours"})
+        before = api("GET", "/volumes/cinder-theirs")
+        for reference in ({"source-name": "cinder-theirs"}, {"source-id": before["id"]}):
+            with self.assertRaisesRegex(InvalidReference, "manages it already"):
+                driver.manage_existing(wanted, reference)
+        with self.assertRaisesRegex(InvalidReference, "no such snapshot"):
+            driver.manage_existing_snapshot(SimpleNamespace(id="new", volume=ours), {"source-name": "snapshot-theirs"})
+        driver.delete_volume(wanted)
+        self.assertEqual(api("GET", "/volumes/cinder-theirs")["tags"], before["tags"])
+        self.assertEqual(names("/volumes/cinder-theirs/snapshots"), {"snapshot-theirs"})
+        other.unmanage(theirs)
+        self.assertEqual(listed(), {"cinder-ours", "snapshot-ours", "cinder-theirs"})
 
     def test_a_subsystem_admits_the_attached_hosts(self):
         driver, volume = new_driver(URL, "nvme-tcp"), new_volume("nvme", 1)

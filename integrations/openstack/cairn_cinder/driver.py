@@ -192,10 +192,15 @@ class CairnDriver(driver.VolumeDriver):
         return None, None
 
     def get_manageable_volumes(self, cinder_volumes: list[Any], *page: Any) -> list[Entry]:
+        """Leaves out the volumes of other installations and back ends: those that have the tag, but no row here."""
         ids = {_name(it): it.id for it in cinder_volumes}
         with _reporting("list the volumes"):
             obstacles = Obstacles(self._client)
-            entries = [_entry(it.name, it.size, ids.get(it.name), obstacles.of(it)) for it in all_volumes(self._client)]
+            entries = [
+                _entry(it.name, it.size, ids.get(it.name), obstacles.of(it))
+                for it in all_volumes(self._client)
+                if it.name in ids or PROJECT_TAG not in it.tags.to_dict()
+            ]
         return list(volume_utils.paginate_entries_list(entries, *page))
 
     def manage_existing_get_size(self, volume: Any, existing_ref: Any) -> int:
@@ -225,8 +230,9 @@ class CairnDriver(driver.VolumeDriver):
 
     def get_manageable_snapshots(self, cinder_snapshots: list[Any], *page: Any) -> list[Entry]:
         ids = {_snapshot_name(it): it.id for it in cinder_snapshots}
+        back_end = {"cluster_name": self.cluster_name} if self.cluster_name else {"host": self.host}
+        managed = set(map(_name, objects.VolumeList.get_all(cinder_context.get_admin_context(), filters=back_end)))
         with _reporting("list the snapshots"):
-            managed = {it.name for it in all_volumes(self._client) if PROJECT_TAG in it.tags.to_dict()}
             found = pages(lambda cursor: list_snapshots.sync(client=self._client, cursor=cursor))
             entries = [
                 _entry(it.name, it.size, ids.get(it.name), None) | {"source_reference": {"source-name": it.volume}}
