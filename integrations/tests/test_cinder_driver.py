@@ -121,6 +121,20 @@ class DriverTest(unittest.TestCase):
         other.unmanage(theirs)
         self.assertEqual(listed(), {"cinder-ours", "snapshot-ours", "cinder-theirs"})
 
+    def test_a_volume_in_the_trash_does_not_count_against_the_over_subscription(self) -> None:
+        driver, volume = new_driver(URL), new_volume("trashed", 100)
+
+        def provisioned() -> float:
+            driver._update_volume_stats()
+            return driver._stats["provisioned_capacity_gb"]
+
+        before = provisioned()
+        driver.create_volume(volume)
+        self.assertAlmostEqual(provisioned(), before + 100)
+        driver.delete_volume(volume)
+        self.assertIn("cinder-trashed", names("/trash"))
+        self.assertEqual(provisioned(), before)
+
     def test_a_subsystem_admits_the_attached_hosts(self):
         driver, volume = new_driver(URL, "nvme-tcp"), new_volume("nvme", 1)
         cinder.objects.VolumeAttachmentList.get_all_by_volume_id.return_value = []

@@ -109,6 +109,8 @@ class CairnDriver(driver.VolumeDriver):
                 self._revisit(volume)
             except CairnError as error:
                 LOG.warning("Cairn cannot check which hosts still use %s: %s", _name(volume), error)
+        # Volumes in the trash cannot grow. If they counted, deleting one would make no room for the scheduler.
+        provisioned = cluster.provisioned_listed if isinstance(cluster.provisioned_listed, int) else cluster.provisioned
         self._stats = {
             "volume_backend_name": self.configuration.safe_get("volume_backend_name") or "cairn",
             "vendor_name": "Cairn",
@@ -116,7 +118,7 @@ class CairnDriver(driver.VolumeDriver):
             "storage_protocol": PROTOCOLS[self.configuration.cairn_protocol],
             "total_capacity_gb": round(cluster.allocatable_capacity / GIB, 2),
             "free_capacity_gb": round(cluster.allocatable / GIB, 2),
-            "provisioned_capacity_gb": round(cluster.provisioned / GIB, 2),
+            "provisioned_capacity_gb": round(provisioned / GIB, 2),
             "reserved_percentage": self.configuration.safe_get("reserved_percentage"),
             "max_over_subscription_ratio": self.configuration.safe_get("max_over_subscription_ratio"),
             "thin_provisioning_support": True,
