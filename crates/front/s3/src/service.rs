@@ -187,7 +187,7 @@ impl Service {
         let (sender, chain) = signatures::verify(&view, &request, in_host.as_deref()).await?;
         exchange.admit(&self.objects, &self.accounts, &sender, bucket).await?;
         safeguards::check_conditions(&request, !key.is_empty())?;
-        safeguards::check_encryption_update(&request, !key.is_empty())?;
+        safeguards::check_change(&request, !key.is_empty())?;
         let [mut upload, mut memory] = [&self.uploads, &self.document_memory].map(|it| it.open(sender.user.as_deref()));
         if !hyper::body::Body::is_end_stream(&body) {
             upload.grow(1)?;

@@ -56,12 +56,15 @@ pub fn check_headers(headers: &HeaderMap) -> Result {
     }
 }
 
-/// Refuses `UpdateObjectEncryption`. Its document is not read, so `s3s` would complain of an empty one.
-pub fn check_encryption_update(request: &Parts, names_object: bool) -> Result {
-    if names_object && request.method == Method::PUT && parameter(&request.uri, "encryption").is_some() {
-        return Err(fail!(NotImplemented, "the encryption of an object changes only by a copy"));
+/// Refuses the changes of an object that are not supported, before `s3s` complains of their input.
+pub fn check_change(request: &Parts, names_object: bool) -> Result {
+    let is_asked = |name: &&str| names_object && parameter(&request.uri, name).is_some();
+    match ["annotation", "encryption", "renameObject"].into_iter().find(is_asked) {
+        Some(name) if request.method == Method::PUT => {
+            Err(fail!(NotImplemented, "`{name}` is not supported for an object"))
+        }
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Refuses the conditions of HTTP on a change that does not evaluate them.
