@@ -127,6 +127,7 @@ function Verdict({ health }: { health: Schemas["ClusterHealth"] }) {
           .
         </p>
       )}
+      {health.objects_at_risk && <p>Object storage is {health.objects_at_risk}.</p>}
       {unexamined > 0 && <p className="muted">Not examined yet: {plural(unexamined, "volume")}.</p>}
       {step && (
         <div>

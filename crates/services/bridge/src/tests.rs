@@ -32,5 +32,7 @@ fn the_documented_records_are_read_and_written_unchanged() {
     check::<replication::LastTest>("bridge/test/ID");
     check::<exports::Export>("bridge/export/PEER/GLOBAL");
     check::<moves::Move>("bridge/move/ID");
+    check::<moves::Loan>("bridge/lent/ID");
+    check::<cairn_peer::net::message::Rest>("rest");
     check::<cairn_policy::Hold>("snapshot-hold/ID/HOLDER");
 }

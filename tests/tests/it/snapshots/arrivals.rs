@@ -7,6 +7,7 @@ use cairn_tests::cluster::Cluster;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, poll};
 use serde_json::Value;
+use std::ffi::OsStr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command};
@@ -30,7 +31,7 @@ fn write_image(path: &Path, seed: u64) -> Vec<u8> {
 struct Source(Child);
 
 impl Source {
-    fn start(image: &Path, port: u16, options: &[&str]) -> Self {
+    fn start(image: impl AsRef<OsStr>, port: u16, options: &[&str]) -> Self {
         let mut command = Command::new("qemu-nbd");
         command.args(["--persistent", "--shared=8", "--format=raw", "--bind=127.0.0.1", &format!("--port={port}")]);
         process::die_with_test(command.args(options).arg(image), libc::SIGKILL);
@@ -155,5 +156,47 @@ fn a_backup_is_used_while_it_is_restored_and_becomes_a_snapshot_for_a_rollback()
     done(&cluster, "arrival resume live --copy-limit 0");
     done(&cluster, "arrival wait live");
     done(&cluster, &format!("backup delete {id} --yes"));
+    disk.check();
+}
+
+#[test]
+#[ignore = "soak"]
+fn only_what_is_given_up_becomes_zeros_and_no_wait_calls_that_whole() {
+    needs!("qemu-nbd");
+    let mut cluster = Cluster::start_sized(4 * HANGS, "512M");
+    let image = cluster.beside("disk.img");
+    let mut content = write_image(&image, 1);
+    let rules = cluster.beside("rules");
+    std::fs::write(
+        &rules,
+        "[inject-error]\nevent = \"read_aio\"\nerrno = \"5\"\niotype = \"read\"\nsector = \"4096\"\n",
+    )
+    .expect("write");
+    let port = cairn_testkit::reserve_port();
+    let _source = Source::start(format!("blkdebug:{}:{}", rules.display(), image.display()), port, &["--read-only"]);
+    let mut import = cluster.command(process::binary());
+    import.args(["volume", "import", &format!("nbd://127.0.0.1:{port}"), "vm", "--wait"]);
+    let import = std::thread::spawn(move || process::run(&mut import, 2 * HANGS));
+    wait_for_arrival(&cluster, "the damage is met", |arrival| arrival["error"].to_string().contains("cannot read"));
+    let mut disk = Disk::open(&mut cluster, "vm", &content);
+    disk.nbd.read_at(&mut [0; 4096], 2 * MIB as u64).expect_err("the source cannot read it");
+    done(&cluster, "arrival give-up vm --damaged --yes");
+    import.join().expect("import").must_fail("the import", 1, "without the parts that were given up");
+    content[2 * MIB..][..4 * KIB].fill(0);
+    disk.content = content.clone();
+    disk.check();
+
+    done(&cluster, &format!("backup target add nas {}", cluster.beside("target").display()));
+    done(&cluster, "backup create vm");
+    disk.write(20 * MIB, 4 * MIB);
+    done(&cluster, "backup restore vm --into vm@part --live --bandwidth-limit 16K");
+    wait_for_arrival(&cluster, "it begins", |arrival| arrival["done_bytes"].as_u64() > Some(0));
+    refused(&cluster, "arrival give-up vm@part --rest --yes", 1, "is being copied");
+    done(&cluster, "arrival give-up vm@part --yes");
+    let offset = json(&cluster, "arrival list")[0]["offset"].as_u64().expect("an offset") as usize;
+    done(&cluster, "arrival give-up vm@part --rest --yes");
+    wait_for_arrival(&cluster, "it ends", Value::is_null);
+    content[offset..].fill(0);
+    check(&mut cluster, "vm@part", &content);
     disk.check();
 }

@@ -122,6 +122,7 @@ fn health_lines(verdict: &Verdict, alerts: Vec<String>) -> Vec<String> {
     if !volumes.is_empty() {
         lines.push(format!("Volumes at risk: {}", volumes.join(", ")));
     }
+    lines.extend(verdict.objects_at_risk.map(|health| format!("Object storage is {}", health.name())));
     lines.extend(verdict.next_step.iter().map(|step| format!("Next step: {}; run `{}`", step.text, step.command)));
     lines
 }
@@ -383,6 +384,8 @@ mod tests {
         assert_eq!((lines.len(), lines[0].as_str()), (3, alert));
         assert!(lines[1].starts_with("Volumes at risk: z (blocked), d00 (degraded), "), "{lines:?}");
         assert!(lines[1].ends_with("d08 (degraded), 2 more, 1 not examined"), "{lines:?}");
+        let store = [(".cairn-s3-0".to_owned(), VolumeHealth::Blocked)];
+        assert_eq!(health_lines(&Verdict::new(&stat, &store), vec![alert.to_owned()])[1], "Object storage is blocked");
     }
 
     #[test]

@@ -257,3 +257,24 @@ impl LayerHandler<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_types::Timestamp;
+    use cairn_wire::mds::arrivals::Server;
+
+    #[test]
+    fn a_stored_arrival_is_read() {
+        let row = [&[1, 1, b's', 2, 2, 1, 7, 1, 0, 10, 0, 0, 1, 80][..], &[9; 16], &[3, 1, 4, 5, 0, 6]].concat();
+        let expected = Arrival {
+            plan: Plan { source: "s".to_owned(), bandwidth_limit: 2, remedy: Remedy::Fail },
+            filler: Some(ClientId(7)),
+            server: Some(Server { address: ([10, 0, 0, 1], 80).into(), ticket: [9; 16] }),
+            progress: Progress { done: 3, total: Some(4), rate: 5 },
+            error: None,
+            created: Timestamp::from_nanos(6),
+        };
+        assert_eq!(decode_row::<Arrival>(&row), expected);
+    }
+}

@@ -14,7 +14,7 @@ pub use volumes::{CachedVolume, Volumes};
 
 use crate::http::problem::{ApiResult, Problem};
 use cairn_admin::health::{Verdict, VolumeHealth, is_empty, is_flawless};
-use cairn_admin::volumes::{Volume, is_listed};
+use cairn_admin::volumes::Volume;
 use cairn_macros::boxed;
 use cairn_service::{Handle, Local, Subscription};
 use cairn_telemetry::Allocatable;
@@ -132,7 +132,8 @@ impl Cache {
         if is_flawless(&stat) {
             return Ok(Verdict::new(&stat, &[]));
         }
-        let listed: Vec<_> = self.volumes().iter().filter(|it| is_listed(&it.info)).cloned().collect();
+        let listed: Vec<_> =
+            self.volumes().iter().filter(|it| !cairn_admin::trash::contains(&it.info)).cloned().collect();
         let ids: Vec<VolumeId> = listed.iter().map(|it| it.info.volume).collect();
         if self.examine(ids).await {
             return Ok(Verdict::new(&stat, &[]));

@@ -29,7 +29,7 @@ impl Terms {
         let mut terms = match &audit.request {
             AuditRequest::Command { words } => of_command(words),
             AuditRequest::Http { method, target, body, volume } => {
-                let mut terms = of_request(method, target, body);
+                let mut terms = of_request(method, target, body, volume.as_deref());
                 terms.objects.extend(volume.clone());
                 terms
             }
@@ -85,7 +85,7 @@ fn unquote(word: &str) -> String {
     quoted.map_or_else(|| word.to_owned(), |text| text.replace(r"'\''", "'"))
 }
 
-fn of_request(method: &str, target: &str, body: &str) -> Terms {
+fn of_request(method: &str, target: &str, body: &str, volume: Option<&str>) -> Terms {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let segments: Vec<&str> = path.strip_prefix("/api/v1/").unwrap_or(path).split('/').collect();
     let last = segments.last().copied().unwrap_or_default();
@@ -102,6 +102,11 @@ fn of_request(method: &str, target: &str, body: &str) -> Terms {
     let mut objects: Vec<String> = names.iter().copied().skip(1).map(decode).collect();
     objects.extend(url::form_urlencoded::parse(query.as_bytes()).map(|(_, value)| value.into_owned()));
     let fields: serde_json::Map<String, Value> = serde_json::from_str(body).unwrap_or_default();
+    if let ["volumes", named, "snapshots", rest @ ..] = names {
+        let volume = volume.map_or_else(|| decode(named), str::to_owned);
+        let snapshot = rest.first().copied().map(decode).or_else(|| Some(fields.get("name")?.as_str()?.to_owned()));
+        objects.extend(snapshot.map(|snapshot| format!("{volume}@{snapshot}")));
+    }
     for value in fields.values() {
         match value {
             Value::String(text) => objects.push(text.clone()),
@@ -149,6 +154,8 @@ mod tests {
     fn a_request_yields_its_action_and_its_names() {
         for (method, path, body, volume, expected) in [
             ("DELETE", "volumes/7?trash=true", "", Some("vm1"), "delete: 7, vm1"),
+            ("DELETE", "volumes/7/snapshots/s", "", Some("a"), "delete: 7, a, a@s, s, snapshots"),
+            ("POST", "volumes/a/snapshots", r#"{"name":"s"}"#, None, "create: a, a@s, s, snapshots"),
             ("DELETE", "volumes/export", "", None, "delete: export"),
             ("POST", "volumes/a%20b+c/rollback", r#"{"snapshot":"s"}"#, None, "rollback: a b+c, s"),
             ("POST", "users", r#"{"name":"bob","password":"(hidden)"}"#, None, "create: bob"),

@@ -72,14 +72,14 @@ pub fn is_empty(volume: &Volume) -> bool {
     volume.chunks == 0 && volume.parent.is_none()
 }
 
-/// The name and the health of each listed volume, for a [`Verdict`]. It is empty while all are healthy.
+/// The name and the health of each volume outside the trash, for a [`Verdict`]. It is empty while all are healthy.
 #[boxed]
 pub async fn of_all(local: &Local, stat: &ClusterStat, limit: Duration) -> Result<Vec<(String, VolumeHealth)>> {
     if is_flawless(stat) {
         return Ok(Vec::new());
     }
     let mut infos = volumes::infos(&local.cluster).await?;
-    infos.retain(volumes::is_listed);
+    infos.retain(|info| !crate::trash::contains(info));
     let found = survey(local, stat, infos.iter().map(|info| info.volume).collect(), limit).await;
     let health_of = |volume: VolumeId| found.get(&volume.0).copied().unwrap_or(VolumeHealth::Unknown);
     Ok(infos.into_iter().map(|info| (info.name, health_of(info.volume))).collect())

@@ -2,6 +2,7 @@
 
 use super::VolumeHealth;
 use crate::cluster::{full_server, health_word, is_full, mds_label};
+use crate::volumes::is_of_s3;
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use serde::Serialize;
@@ -26,6 +27,9 @@ pub struct Verdict {
     pub volumes_at_risk_count: usize,
     /// The number of volumes that could not be examined in time.
     pub volumes_unexamined_count: usize,
+    /// The health of the S3 store, if it is at risk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub objects_at_risk: Option<VolumeHealth>,
 }
 
 /// What an operator should do first.
@@ -53,7 +57,8 @@ impl Verdict {
     pub fn new(stat: &ClusterStat, volumes: &[(String, VolumeHealth)]) -> Self {
         let state = health_word(stat);
         let is_healthy = state == "healthy";
-        let mut at_risk = Vec::from_iter(volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded));
+        let (of_s3, mut at_risk): (Vec<_>, Vec<_>) =
+            volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded).partition(|it| is_of_s3(&it.0));
         at_risk.cold_sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
         let named = at_risk.iter().take(VOLUMES_NAMED_MAX);
         let damaged = at_risk.first().filter(|it| state == "degraded" && it.1 == VolumeHealth::Damaged);
@@ -74,6 +79,7 @@ impl Verdict {
             volumes_at_risk: named.map(|it| VolumeAtRisk { name: it.0.clone(), health: it.1 }).collect(),
             volumes_at_risk_count: at_risk.len(),
             volumes_unexamined_count: volumes.iter().filter(|(_, health)| *health == VolumeHealth::Unknown).count(),
+            objects_at_risk: of_s3.iter().map(|it| it.1).max(),
         }
     }
 }
