@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::ffi::OsStr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 const SIZE: usize = 24 * MIB;
 /// The rest of an image is holes.
@@ -176,12 +176,15 @@ fn only_what_is_given_up_becomes_zeros_and_no_wait_calls_that_whole() {
     let _source = Source::start(format!("blkdebug:{}:{}", rules.display(), image.display()), port, &["--read-only"]);
     let mut import = cluster.command(process::binary());
     import.args(["volume", "import", &format!("nbd://127.0.0.1:{port}"), "vm", "--wait"]);
-    let import = std::thread::spawn(move || process::run(&mut import, 2 * HANGS));
+    process::die_with_test(import.stderr(Stdio::piped()), libc::SIGKILL);
+    let import = import.spawn().expect("start the import");
     wait_for_arrival(&cluster, "the damage is met", |arrival| arrival["error"].to_string().contains("cannot read"));
     let mut disk = Disk::open(&mut cluster, "vm", &content);
     disk.nbd.read_at(&mut [0; 4096], 2 * MIB as u64).expect_err("the source cannot read it");
     done(&cluster, "arrival give-up vm --damaged --yes");
-    import.join().expect("import").must_fail("the import", 1, "without the parts that were given up");
+    let ended = import.wait_with_output().expect("wait for the import");
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.code() == Some(1) && said.contains("without the parts that were given up"), "{said}");
     content[2 * MIB..][..4 * KIB].fill(0);
     disk.content = content.clone();
     disk.check();
