@@ -4,9 +4,12 @@ use crate::blocks::PIECE;
 use cairn_types::{BLOCK_SIZE_U64, Duration, Instant};
 use std::cell::Cell;
 
-/// Reads in flight while no guest reads, and the most while one does.
-const DEPTH_ALONE: usize = 8;
+const PIECE_SIZE: u64 = PIECE * BLOCK_SIZE_U64;
+/// Most bytes in flight while no guest reads, and most reads while one does.
+const WINDOW_MAX: u64 = 8 * PIECE_SIZE;
 const DEPTH_MAX: u64 = 32;
+/// How long the first read of a guest may queue behind the copy.
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(100);
 /// A guest that has read within this time is likely to read again.
 const GUEST_LINGER: Duration = Duration::from_millis(200);
 
@@ -17,6 +20,8 @@ pub(super) struct Pace {
     guests_until: Cell<Instant>,
     /// The shortest time that reading and storing a small piece has taken.
     fastest: Cell<Option<Duration>>,
+    /// Bytes in flight while no guest reads.
+    window: Cell<u64>,
     /// When the bytes so far have had their time.
     paid: Cell<Instant>,
     /// Bytes per second, lately.
@@ -31,6 +36,7 @@ impl Pace {
             bandwidth_limit,
             guests_until: never.clone(),
             fastest: Cell::new(None),
+            window: Cell::new(small_size),
             paid: never,
             rate: Cell::new(0),
         }
@@ -44,6 +50,9 @@ impl Pace {
         if size == self.small_size {
             self.fastest.set(Some(self.fastest.get().map_or(took, |fastest| fastest.min(took))));
         }
+        let has_queued = took > QUEUE_TIME_MAX + 2 * self.fastest.get().unwrap_or_default();
+        let window = if has_queued { self.window.get().saturating_sub(size / 2) } else { self.window.get() + size };
+        self.window.set(window.clamp(self.small_size, WINDOW_MAX));
     }
 
     /// The blocks of the next read, and how many reads may be in flight with it.
@@ -52,7 +61,8 @@ impl Pace {
     /// until the path is full, and then queues one more round trip.
     pub fn next(&self, now: Instant) -> (u64, usize) {
         if now >= self.guests_until.get() && self.bandwidth_limit == 0 {
-            return (PIECE, DEPTH_ALONE);
+            let size = (self.window.get() / 8).next_power_of_two().clamp(self.small_size, PIECE_SIZE);
+            return (size / BLOCK_SIZE_U64, (self.window.get() / size) as usize);
         }
         let needed = self.rate.get() as f64 * self.fastest.get().unwrap_or_default().as_secs_f64();
         let depth = (2.0 * needed / self.small_size as f64).ceil() as u64;
@@ -79,14 +89,29 @@ mod tests {
     #[test]
     fn beside_a_guest_the_copy_keeps_twice_the_capacity_of_the_path_in_flight() {
         let pace = Pace::new(SMALL, 0);
-        assert_eq!(pace.next(Instant(1)), (PIECE, DEPTH_ALONE));
         pace.note_guest(Instant(1));
         assert_eq!(pace.next(Instant(2)), (16, 1));
         pace.note_piece(SMALL, Duration::from_millis(10));
         pace.note_piece(SMALL, Duration::from_millis(30));
         pace.rate.set(250 * SMALL);
         assert_eq!(pace.next(Instant(2)), (16, 5));
-        assert_eq!(pace.next(Instant(1) + GUEST_LINGER), (PIECE, DEPTH_ALONE));
+        assert_eq!(pace.next(Instant(1) + GUEST_LINGER), (16, 3));
+    }
+
+    #[test]
+    fn alone_the_copy_fills_a_fast_path_and_keeps_the_queue_of_a_slow_one_short() {
+        let in_flight_at = |rate: u64| {
+            let pace = Pace::new(SMALL, 0);
+            let mut in_flight = 0;
+            for _ in 0..1000 {
+                let (blocks, depth) = pace.next(Instant(1));
+                in_flight = blocks * BLOCK_SIZE_U64 * depth as u64;
+                pace.note_piece(blocks * BLOCK_SIZE_U64, Duration::from_micros(in_flight * 1_000_000 / rate));
+            }
+            in_flight
+        };
+        assert_eq!(in_flight_at(1 << 30), WINDOW_MAX);
+        assert!((1 << 19..2 << 20).contains(&in_flight_at(10 << 20)));
     }
 
     #[test]
