@@ -31,6 +31,11 @@ export function truthSteps(page, incidents) {
           await (await page.request.get(`${API}/metrics`)).text(),
         );
       while (!(await isDegraded())) await page.waitForTimeout(100);
+      const metrics = await (await page.request.get(`${API}/metrics`)).text();
+      const labels = `cause="server_down",reason="${details.reason}",next_step="${details.next_step.command}"`;
+      assert.ok(metrics.includes(`cairn_cluster_health_cause{${labels}} 1`), labels);
+      for (const { name } of details.volumes_at_risk.filter(({ name }) => /^[\w-]+$/.test(name)))
+        assert.ok(metrics.includes(`cairn_volume_at_risk{volume="${name}",`), name);
       await go("/");
       const region = page.getByRole("region", { name: "Health" });
       await region.getByText(`${details.reason}.`, { exact: true }).waitFor();

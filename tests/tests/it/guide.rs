@@ -120,6 +120,7 @@ fn license(root: &Path, node: &Node) {
     run(node, "set-config gen.capacity_quota=1K");
     poll("the quota is used up", HANGS, || run(node, "view-license").contains("EXCEEDED").then_some(()));
     says(node, "explain", "capacity quota");
+    says(node, "stat", "degraded\nThe capacity quota is used up");
     run(node, "set-config gen.capacity_quota=0");
 }
 

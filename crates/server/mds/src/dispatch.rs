@@ -13,6 +13,7 @@ use cairn_meta::{Answer, Command};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, MdsId, NodeId, Timestamp};
 use cairn_wire::mds::clocks::ClockRequest;
+use cairn_wire::mds::parameters::CAPACITY_QUOTA;
 use cairn_wire::mds::projects::ProjectRequest;
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::services::{Filter, ServiceRequest};
@@ -461,7 +462,8 @@ impl MdsCore {
                 stat.mds_silent = self.unreachable_peers();
                 let has_trouble =
                     !stat.mds_silent.is_empty() || (self.leading && self.network.has_network_trouble(now.mono));
-                if has_trouble && stat.health == ClusterHealth::Healthy {
+                let is_at_quota = (1..=stat.used).contains(&self.meta.config(CAPACITY_QUOTA));
+                if (has_trouble || is_at_quota) && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
                 let awaits = self.leading && self.liveness.is_in_doubt(&stat.cs, now.mono);

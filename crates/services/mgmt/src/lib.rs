@@ -8,6 +8,7 @@ mod billing_metrics;
 pub mod cache;
 pub mod console;
 pub mod exports;
+mod health_metrics;
 pub mod hold;
 pub mod http;
 mod member_api;

@@ -4,7 +4,7 @@
 use crate::App;
 use crate::billing_metrics::BillingMetrics;
 use crate::project_metrics::ProjectMetrics;
-use crate::qos_metrics;
+use crate::{health_metrics, qos_metrics};
 use cairn_admin::attachments::Attachment;
 use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
@@ -57,6 +57,7 @@ pub fn metric_catalogue() -> Families {
     clocks(&mut out, None);
     attachments(&mut out, &[]);
     stopped(&mut out, None);
+    health_metrics::add(&mut out, None);
     out
 }
 
@@ -90,6 +91,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| ProjectMetrics::read(local).await)),
         within(deadline, recovered::stopped(&app.store)),
         within(deadline, cairn_objects::feeds::backlogs(&app.store)),
+        within(deadline, app.cache.verdict()),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -114,6 +116,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     clocks(&mut out, found.13);
     attachments(&mut out, &found.16.unwrap_or_default());
     stopped(&mut out, found.20.as_deref());
+    health_metrics::add(&mut out, found.22.as_ref());
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));

@@ -75,7 +75,7 @@ fn print_figures(status: &Status) {
 }
 
 fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, details: &Details) {
-    let verdict = Verdict::new(stat, &details.volumes);
+    let verdict = Verdict::new(stat, details.quota, &details.volumes);
     println!("Cluster {} ({}): {}", stat.name, stat.cluster, verdict.state);
     let suspension = stat.brake.iter().map(|reason| format!("Automatic repair is suspended: {reason}"));
     let alerts = suspension.chain(details.alerts(stat)).collect();
@@ -291,7 +291,7 @@ fn stat_json(status: &Status, details: &Details) -> Value {
     let verdicts: serde_json::Map<_, _> =
         states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
 
-    let health = Verdict::new(stat, &details.volumes);
+    let health = Verdict::new(stat, details.quota, &details.volumes);
     let mut value = json!({
         "name": stat.name, "id": stat.cluster.to_string(), "health": health.state,
         "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
@@ -351,7 +351,7 @@ mod tests {
     fn the_health_follows_an_outage_from_its_start_to_its_repair() {
         let mut stat = two_servers();
         let shown = |stat: &ClusterStat| {
-            let verdict = Verdict::new(stat, &[]);
+            let verdict = Verdict::new(stat, Some(1000), &[]);
             format!("{}: {}", verdict.state, health_lines(&verdict, Vec::new()).join(". "))
         };
         let bring_back = "Next step: Bring CS#1026 on a back; run `cairn explain 1026`";
@@ -370,6 +370,9 @@ mod tests {
         let repair = "degraded: Redundancy is reduced for 2 chunks. Next step: Wait for the repair; run `cairn stat`";
         assert_eq!(shown(&stat), repair);
         assert_eq!(shown(&two_servers()), "healthy: ");
+        stat.used = 1000;
+        stat.capacity = 2000;
+        assert!(shown(&stat).starts_with("degraded: The capacity quota is used up. Next step: Delete data, or raise"));
     }
 
     #[test]
@@ -380,12 +383,15 @@ mod tests {
         let others = [("a", VolumeHealth::Healthy), ("b", VolumeHealth::Unknown), ("z", VolumeHealth::Blocked)];
         volumes.extend(others.map(|(name, health)| (name.to_owned(), health)));
         let alert = "Writes are waiting on 1 chunk: fewer replicas than the minimum";
-        let lines = health_lines(&Verdict::new(&stat, &volumes), vec![alert.to_owned()]);
+        let lines = health_lines(&Verdict::new(&stat, None, &volumes), vec![alert.to_owned()]);
         assert_eq!((lines.len(), lines[0].as_str()), (3, alert));
         assert!(lines[1].starts_with("Volumes at risk: z (blocked), d00 (degraded), "), "{lines:?}");
         assert!(lines[1].ends_with("d08 (degraded), 2 more, 1 not examined"), "{lines:?}");
         let store = [(".cairn-s3-0".to_owned(), VolumeHealth::Blocked)];
-        assert_eq!(health_lines(&Verdict::new(&stat, &store), vec![alert.to_owned()])[1], "Object storage is blocked");
+        assert_eq!(
+            health_lines(&Verdict::new(&stat, None, &store), vec![alert.to_owned()])[1],
+            "Object storage is blocked"
+        );
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
     let verdict = if found.is_empty() { " Nothing needs attention." } else { "" };
     let (summary, extra) = match subject {
         Subject::Cluster => {
-            let Verdict { state, reason, .. } = Verdict::new(stat, &[]);
+            let Verdict { state, reason, .. } = Verdict::new(stat, view.quota, &[]);
             let why = reason.filter(|_| found.is_empty()).map_or(verdict.to_owned(), |reason| format!(" {reason}."));
             (format!("Cluster {} is {state}.{why}", stat.name), None)
         }

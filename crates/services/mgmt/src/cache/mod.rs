@@ -19,7 +19,7 @@ use cairn_macros::boxed;
 use cairn_service::{Handle, Local, Subscription};
 use cairn_telemetry::Allocatable;
 use cairn_types::{ClusterId, VolumeId};
-use cairn_wire::mds::ClusterStat;
+use cairn_wire::mds::{ClusterStat, ask};
 use health::HealthCache;
 use notice::Notices;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -130,16 +130,18 @@ impl Cache {
     pub(crate) async fn verdict(&self) -> ApiResult<Verdict> {
         let stat = self.stat().await?;
         if is_flawless(&stat) {
-            return Ok(Verdict::new(&stat, &[]));
+            return Ok(Verdict::new(&stat, None, &[]));
         }
+        let read_config = async |local: Local| Ok::<_, cairn_admin::Error>(local.client.ask(ask::ConfigList).await?);
+        let quota = cairn_admin::license::quota(&self.handle.run(read_config).await?);
         let listed: Vec<_> =
             self.volumes().iter().filter(|it| !cairn_admin::trash::contains(&it.info)).cloned().collect();
         let ids: Vec<VolumeId> = listed.iter().map(|it| it.info.volume).collect();
         if self.examine(ids).await {
-            return Ok(Verdict::new(&stat, &[]));
+            return Ok(Verdict::new(&stat, quota, &[]));
         }
         let volumes: Vec<_> = listed.iter().map(|it| (it.info.name.clone(), self.health.get(it.info.volume))).collect();
-        Ok(Verdict::new(&stat, &volumes))
+        Ok(Verdict::new(&stat, quota, &volumes))
     }
 
     /// Refreshes the health of these volumes, for a limited time. Returns true if all are known to be healthy.

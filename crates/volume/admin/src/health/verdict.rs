@@ -17,7 +17,9 @@ const VOLUMES_NAMED_MAX: usize = 10;
 pub struct Verdict {
     /// `healthy`, `degraded`, `blocked`, `failed` or `unknown`.
     pub state: &'static str,
-    /// The most serious cause; null for a healthy cluster.
+    /// The most serious cause as a word, such as `server_down` or `quota_reached`; null for a healthy cluster.
+    pub cause: Option<&'static str>,
+    /// The same for people.
     pub reason: Option<String>,
     /// What to do about it.
     pub next_step: Option<NextStep>,
@@ -53,27 +55,32 @@ pub struct VolumeAtRisk {
 }
 
 impl Verdict {
-    /// `volumes` has the name and the health of each volume, and may leave out the healthy ones.
-    pub fn new(stat: &ClusterStat, volumes: &[(String, VolumeHealth)]) -> Self {
+    /// `quota` is the capacity quota. `volumes` has the name and the health of each volume, and may leave out the
+    /// healthy ones.
+    pub fn new(stat: &ClusterStat, quota: Option<u64>, volumes: &[(String, VolumeHealth)]) -> Self {
         let state = health_word(stat);
         let is_healthy = state == "healthy";
         let (of_s3, mut at_risk): (Vec<_>, Vec<_>) =
             volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded).partition(|it| is_of_s3(&it.0));
         at_risk.cold_sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
         let named = at_risk.iter().take(VOLUMES_NAMED_MAX);
-        let damaged = at_risk.first().filter(|it| state == "degraded" && it.1 == VolumeHealth::Damaged);
-        let (reason, next_step) = match damaged {
-            Some((name, _)) if down_server(stat).is_none() => {
-                (format!("Data is lost in {name}"), step("See what is lost", "cairn damage list"))
+        let is_at_quota = quota.is_some_and(|quota| stat.used >= quota);
+        let usual_step = next_step(stat, state, is_at_quota);
+        let ((cause, reason), next_step) = match at_risk.first().filter(|_| state == "degraded") {
+            Some((name, VolumeHealth::Damaged)) if down_server(stat).is_none() => {
+                (("data_lost", format!("Data is lost in {name}")), step("See what is lost", "cairn damage list"))
             }
-            Some((name, _)) => (format!("Data of {name} cannot be read"), next_step(stat, state)),
-            None => match at_risk.first().filter(|it| state == "degraded" && it.1 == VolumeHealth::Stranded) {
-                Some((name, _)) => (format!("A part of {name} has not arrived"), step("See why", "cairn arrival list")),
-                None => (reason(stat, state), next_step(stat, state)),
-            },
+            Some((name, VolumeHealth::Damaged)) => {
+                (("data_unreadable", format!("Data of {name} cannot be read")), usual_step)
+            }
+            Some((name, VolumeHealth::Stranded)) => {
+                (("stranded", format!("A part of {name} has not arrived")), step("See why", "cairn arrival list"))
+            }
+            _ => (cause(stat, state, is_at_quota), usual_step),
         };
         Self {
             state,
+            cause: (!is_healthy).then_some(cause),
             reason: (!is_healthy).then_some(reason),
             next_step: (!is_healthy).then_some(next_step),
             volumes_at_risk: named.map(|it| VolumeAtRisk { name: it.0.clone(), health: it.1 }).collect(),
@@ -100,33 +107,36 @@ fn chunks(count: u64) -> String {
     format!("{count} chunk{}", if count == 1 { "" } else { "s" })
 }
 
-fn reason(stat: &ClusterStat, state: &str) -> String {
+/// The most serious cause that the summary shows, as a word and for people.
+fn cause(stat: &ClusterStat, state: &str, is_at_quota: bool) -> (&'static str, String) {
     let lacking = stat.chunks.standby + stat.chunks.degraded + stat.chunks.urgent;
     if state == "unknown" {
-        "The metadata leader has not heard from enough chunk servers yet".to_owned()
+        ("no_reports", "The metadata leader has not heard from enough chunk servers yet".to_owned())
     } else if has_no_servers(stat) {
-        "No chunk servers".to_owned()
+        ("no_servers", "No chunk servers".to_owned())
     } else if stat.chunks.offline > 0 {
-        format!("Reads and writes are waiting on {}", chunks(stat.chunks.offline))
+        ("io_waiting", format!("Reads and writes are waiting on {}", chunks(stat.chunks.offline)))
     } else if stat.chunks.blocked > 0 {
-        format!("Writes are waiting on {}", chunks(stat.chunks.blocked))
+        ("writes_waiting", format!("Writes are waiting on {}", chunks(stat.chunks.blocked)))
     } else if is_full(stat) {
-        "The cluster is full".to_owned()
+        ("full", "The cluster is full".to_owned())
+    } else if is_at_quota {
+        ("quota_reached", "The capacity quota is used up".to_owned())
     } else if let Some(why) = &stat.brake {
-        format!("Automatic repair is suspended: {why}")
+        ("repair_suspended", format!("Automatic repair is suspended: {why}"))
     } else if let Some(cs) = down_server(stat) {
-        format!("{} on {} is down", cs.cs, cs.location.host_name)
+        ("server_down", format!("{} on {} is down", cs.cs, cs.location.host_name))
     } else if lacking > 0 {
-        format!("Redundancy is reduced for {}", chunks(lacking))
+        ("redundancy_reduced", format!("Redundancy is reduced for {}", chunks(lacking)))
     } else if let Some(mds) = unhealthy_mds(stat) {
         match mds_label(stat, mds) {
-            "unreachable" | "stopped" => format!("{} is down", mds.mds),
-            label => format!("{} is {label}", mds.mds),
+            "unreachable" | "stopped" => ("mds_down", format!("{} is down", mds.mds)),
+            label => ("mds_unhealthy", format!("{} is {label}", mds.mds)),
         }
     } else if let Some(cs) = full_server(stat) {
-        format!("{} on {} is full", cs.cs, cs.location.host_name)
+        ("server_full", format!("{} on {} is full", cs.cs, cs.location.host_name))
     } else {
-        "A server or the network has a fault, or data is damaged or misplaced".to_owned()
+        ("other", "A server or the network has a fault, or data is damaged or misplaced".to_owned())
     }
 }
 
@@ -134,7 +144,7 @@ fn step(text: &str, command: &str) -> NextStep {
     NextStep { text: text.to_owned(), command: command.to_owned(), server: None }
 }
 
-fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
+fn next_step(stat: &ClusterStat, state: &str, is_at_quota: bool) -> NextStep {
     if state == "unknown" {
         step("Wait for the chunk servers to report", "cairn stat")
     } else if has_no_servers(stat) {
@@ -144,6 +154,8 @@ fn next_step(stat: &ClusterStat, state: &str) -> NextStep {
         NextStep { text, command: format!("cairn explain {}", cs.cs.0), server: Some(cs.cs.0) }
     } else if is_full(stat) {
         step("Delete data, or add a disk", "cairn space")
+    } else if is_at_quota {
+        step("Delete data, or raise the quota", "cairn explain quota-reached")
     } else if let Some(mds) = unhealthy_mds(stat) {
         step(&format!("Check {}", mds.mds), &format!("cairn explain {}", mds.mds.0))
     } else if stat.chunks.replicating > 0 {
