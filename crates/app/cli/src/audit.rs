@@ -6,7 +6,7 @@ mod declarations;
 mod requests;
 
 use cairn_command::audit::Change;
-use cairn_command::facts::{Facts, Mark};
+use cairn_command::facts::{Api, Facts, Mark};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use std::ffi::OsString;
@@ -32,7 +32,13 @@ pub fn change_of(typed: &[OsString], facts: &Facts, command: &Command, arguments
     // A URL with a user may have a password.
     secrets.extend(words.iter().filter(|it| it.split_once("://").is_some_and(|(_, rest)| rest.contains('@'))).cloned());
     secrets.retain(|secret| !matches!(secret.as_str(), "" | "-"));
-    Some(Change { words, secrets, ends_cluster: facts.ends_cluster })
+    let route = match facts.change {
+        Some(Api::Route(route)) => route.split_once(' ').map_or("", |(_, path)| path),
+        _ => "",
+    };
+    let operand = command.get_positionals().next().and_then(|arg| arguments.get_raw(arg.get_id().as_str()));
+    let subjects = operand.into_iter().flatten().map(|value| value.to_string_lossy().into_owned()).collect();
+    Some(Change { words, secrets, ends_cluster: facts.ends_cluster, route, subjects })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! reaches a cluster, and a session of its own keeps it open until [`finish`], however many sessions the command takes.
 
 use crate::exit;
+use cairn_admin::audit::subject::COMMENT;
 use cairn_admin::audit::{self, Audit, AuditRequest, Intent, Outcome};
 use cairn_client::ClientConfig;
 use cairn_service::{Batch, Handle};
@@ -25,6 +26,10 @@ pub struct Change {
     pub secrets: Vec<String>,
     /// It stops the metadata servers, so its event is added before it runs.
     pub ends_cluster: bool,
+    /// The path of its route in the API, or nothing. It tells what its `subjects` are.
+    pub route: &'static str,
+    /// The values of its first operand, which may be ids.
+    pub subjects: Vec<String>,
 }
 
 struct Open {
@@ -112,11 +117,29 @@ pub fn step_event(command: &str) -> Batch {
 impl Change {
     /// The command as it was typed, without its secrets.
     pub fn request(&self) -> AuditRequest {
+        AuditRequest::Command { words: self.shown_words() }
+    }
+
+    /// The same, followed by the names behind its ids.
+    async fn named_request(&self, handle: &Handle) -> AuditRequest {
+        let mut names = Vec::new();
+        for id in &self.subjects {
+            names.extend(cairn_objects::audit::subject_name(handle, self.route, id).await);
+        }
+        let mut words = self.shown_words();
+        if !names.is_empty() {
+            words.push(COMMENT.to_owned());
+            words.extend(names.iter().map(crate::quote::shell));
+        }
+        AuditRequest::Command { words }
+    }
+
+    fn shown_words(&self) -> Vec<String> {
         let shown = |word: &String| match self.secrets.iter().find_map(|secret| word.strip_suffix(secret.as_str())) {
             Some(option) if option.is_empty() || option.starts_with('-') => format!("{option}{HIDDEN}"),
             _ => crate::quote::shell(word),
         };
-        AuditRequest::Command { words: self.words.iter().map(shown).collect() }
+        self.words.iter().map(shown).collect()
     }
 }
 
@@ -131,7 +154,7 @@ pub(crate) async fn begin(config: ClientConfig) {
         return eprintln!("warning: this command is not recorded in the audit log: no session could be opened");
     };
     let store = handle.store();
-    let intent = Intent::new(attributed(change.request()));
+    let intent = Intent::new(attributed(change.named_request(&handle).await));
     let batch = if change.ends_cluster { Outcome::Done.add_to(Batch::new(), intent.request()) } else { intent.begin() };
     match store.commit(batch).await {
         Ok(revision) if !change.ends_cluster => {

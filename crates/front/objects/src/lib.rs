@@ -7,6 +7,7 @@
 
 mod access_keys;
 pub mod admin;
+pub mod audit;
 pub mod billing;
 mod body;
 pub mod catalog;

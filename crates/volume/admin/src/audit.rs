@@ -6,6 +6,7 @@
 
 pub mod index;
 pub mod search;
+pub mod subject;
 mod terms;
 
 use crate::access::new_id;

@@ -1,6 +1,8 @@
 //! The audit events of commands, refusals and failed logins, and what a tag-limited token is given.
 
 use super::{MIB, create, texts};
+use cairn_admin::audit::{Audit, AuditRequest, Outcome};
+use cairn_service::{Batch, Handle};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS};
@@ -62,6 +64,54 @@ fn commands_are_audited_once_with_their_user_their_origin_and_their_outcome() {
     let is_it = |event: &&Value| event["audit"]["words"] == json!(["volume", "create", "ledger", "1M"]);
     let refusal = refusals.iter().find(is_it).expect("the refusal has fields");
     assert!(refusal["audit"]["outcome"].as_str().expect("an outcome").starts_with("was refused or failed: "));
+    deletions_by_id_are_found_by_name(&cluster);
+}
+
+fn deletions_by_id_are_found_by_name(cluster: &Cluster) {
+    let api = Api::of(cluster);
+    let run = |line: &str| cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line);
+    let token = || api.post("/tokens", json!({"name": "by-id", "role": "viewer"})).expect(201)["id"].clone();
+    let key = || api.post("/s3/users/by-id/keys", json!({})).expect(201)["access_key"].clone();
+    let text = |id: Value| id.as_str().expect("an id").to_owned();
+    run("s3 user create by-id");
+    run(&format!("volume delete {} -y", api.post("/volumes", json!({"name": "by-id", "size": MIB})).expect(201)["id"]));
+    run(&format!("token delete {}", text(token())));
+    run(&format!("s3 key delete {}", text(key())));
+    assert_eq!(api.delete(&format!("/tokens/{}", text(token()))).status, 204);
+    assert_eq!(api.delete(&format!("/s3/keys/{}", text(key()))).status, 204);
+    let found = api.list("/events?object=by-id&action=delete");
+    assert_eq!(found.len(), 5, "{found:#?}");
+    run("s3 user delete by-id");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_search_among_a_million_audit_events_takes_less_than_a_second() {
+    let cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    cluster.cairn(&["volume", "create", "needle", "1M"]).must_succeed("create");
+    cluster.cairn(&["volume", "delete", "needle", "-y"]).must_succeed("delete");
+    let handle = Handle::spawn(cluster.client_config()).expect("connect");
+    let add = |batch, number: usize| {
+        let words = ["volume", "create", &format!("hay-{number}")].map(str::to_owned).to_vec();
+        Outcome::Done.add_to(batch, &Audit::new("cli:ann", "on a", AuditRequest::Command { words }))
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    for start in (0..1_000_000).step_by(250) {
+        runtime.block_on(handle.store().commit((start..start + 250).fold(Batch::new(), add))).expect("add events");
+    }
+    let search = || api.get("/events?object=needle&action=delete").expect(200);
+    // Until the index has caught up, a page scans only a part of the log.
+    process::poll("the index has all events", 10 * HANGS, || search()["next_cursor"].is_null().then_some(()));
+    let started = cairn_env_real::clock::monotonic();
+    assert_eq!(search()["items"].as_array().map(Vec::len), Some(1));
+    let answered = cairn_env_real::clock::monotonic();
+    let by_request = answered.saturating_since(started);
+    let listed = cluster.cairn(&["event", "list", "--object", "needle", "--action", "delete"]).must_succeed("search");
+    let by_command = cairn_env_real::clock::monotonic().saturating_since(answered);
+    assert!(listed.contains("cairn volume delete needle"), "{listed}");
+    println!("the request took {by_request:?}, and the command {by_command:?}");
+    assert!(by_request.max(by_command).as_secs() < 1);
 }
 
 #[test]

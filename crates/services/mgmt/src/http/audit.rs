@@ -1,13 +1,14 @@
 //! What the audit log says about requests: changes, refusals and failed logins.
 
 use super::problem::{ApiResult, Partial, Reason};
-use super::rules::Rules;
+use super::rules::{Rules, route_of};
 use crate::Core;
 use axum::extract::OriginalUri;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 use cairn_admin::access::{Caller, users};
+use cairn_admin::audit::subject::NAME_FIELD;
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
 pub use cairn_admin::audit::{Intent, recover};
 use cairn_macros::boxed;
@@ -69,19 +70,20 @@ pub fn who(caller: &Caller, parts: &Parts) -> (String, String) {
 }
 
 /// The request, without its secrets.
-fn what(parts: &Parts, body: &[u8], volume: Option<String>) -> AuditRequest {
+fn what(parts: &Parts, body: &[u8], names: Names) -> AuditRequest {
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
     // A whole token may be pasted in place of its id.
     let target =
         target.split_once("/tokens/cairn_").map_or(target.to_owned(), |(at, _)| format!("{at}/tokens/(hidden)"));
     let target: String = target.chars().take(TARGET_LENGTH_MAX).collect();
-    AuditRequest::Http { method: parts.method.to_string(), target, body: redact(body, Rules::of(parts)), volume }
+    let body = redact(body, Rules::of(parts), names.other);
+    AuditRequest::Http { method: parts.method.to_string(), target, body, volume: names.volume }
 }
 
-/// Who asks for what. `volume` is the [`volume_name`].
-pub fn request(caller: &Caller, parts: &Parts, body: &[u8], volume: Option<String>) -> Audit {
+/// Who asks for what.
+pub fn request(caller: &Caller, parts: &Parts, body: &[u8], names: Names) -> Audit {
     let (user, origin) = who(caller, parts);
-    Audit::new(&user, &origin, what(parts, body, volume))
+    Audit::new(&user, &origin, what(parts, body, names))
 }
 
 /// A read that is recorded as changes are.
@@ -100,7 +102,7 @@ impl AuditedRead {
     fn at(caller: &Caller, parts: &Parts, uri: Uri) -> Self {
         let mut whole = parts.clone();
         whole.uri = uri;
-        Self(request(caller, &whole, &[], None))
+        Self(request(caller, &whole, &[], Names::default()))
     }
 
     /// Adds the event. The result of the read may reach the caller only after that.
@@ -118,11 +120,31 @@ fn original_uri(parts: &Parts) -> &Uri {
     parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |uri| &uri.0)
 }
 
-/// The name of the volume that a request addresses by its id. After a deletion nothing else tells what the id meant.
-pub async fn volume_name(core: &Core, parts: &Parts) -> Option<String> {
-    let is_elsewhere = parts.uri.query().is_some_and(|query| query.contains("cluster="));
+/// The names of what a request addresses by an id. After a deletion nothing else tells what the id meant.
+#[derive(Default)]
+pub struct Names {
+    volume: Option<String>,
+    /// That of a token, or of the user of an access key.
+    other: Option<String>,
+}
+
+impl Names {
+    pub async fn of(core: &Core, parts: &Parts) -> Self {
+        if parts.uri.query().is_some_and(|query| query.contains("cluster=")) {
+            return Self::default();
+        }
+        let route = route_of(parts);
+        if route.contains("{volume}") {
+            return Self { volume: volume_name(core, parts).await, other: None };
+        }
+        let id = parts.uri.path().rsplit('/').next().unwrap_or_default();
+        Self { volume: None, other: cairn_objects::audit::subject_name(&core.handle, &route, id).await }
+    }
+}
+
+async fn volume_name(core: &Core, parts: &Parts) -> Option<String> {
     let (collection, rest) = parts.uri.path().strip_prefix(crate::routes::BASE)?.strip_prefix('/')?.split_once('/')?;
-    let id = cairn_types::VolumeId(rest.split('/').next()?.parse().ok().filter(|_| !is_elsewhere)?);
+    let id = cairn_types::VolumeId(rest.split('/').next()?.parse().ok()?);
     match collection {
         "volumes" => core.cache.volumes().get(id).map(|volume| volume.info.name.clone()),
         "trash" => cairn_admin::trash::former_name(&core.store, id).await.ok()?,
@@ -172,7 +194,7 @@ impl Attempt {
         Self {
             caller: None,
             origin: origin(parts),
-            request: if is_login { AuditRequest::Login } else { what(parts, body, None) },
+            request: if is_login { AuditRequest::Login } else { what(parts, body, Names::default()) },
             has_token: scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer")),
             login: is_login.then(|| user().unwrap_or_default()),
         }
@@ -216,13 +238,15 @@ impl Attempt {
     }
 }
 
-fn redact(body: &[u8], rules: &Rules) -> String {
-    let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(body) else { return String::new() };
+fn redact(body: &[u8], rules: &Rules, subject_name: Option<String>) -> String {
+    let parsed = serde_json::from_slice::<Map<String, Value>>(body).ok();
+    let Some(mut fields) = parsed.or_else(|| subject_name.is_some().then(Map::new)) else { return String::new() };
     for (name, value) in &mut fields {
         if !rules.recorded.contains(name) {
             *value = "(hidden)".into();
         }
     }
+    fields.extend(subject_name.map(|name| (NAME_FIELD.to_owned(), name.into())));
     Value::Object(fields).to_string()
 }
 
@@ -234,8 +258,12 @@ mod tests {
     fn only_the_values_of_known_fields_are_recorded() {
         let body = br#"{"name":"ops","url":"https://hooks.example/T0/secret","chap":{"name":"x"},"password":"p"}"#;
         let rules = Rules::at(&axum::http::Method::POST, "/api/v1/channels");
-        assert_eq!(redact(body, rules), r#"{"chap":"(hidden)","name":"ops","password":"(hidden)","url":"(hidden)"}"#);
-        assert_eq!(redact(br#"["secret"]"#, rules), "");
+        assert_eq!(
+            redact(body, rules, None),
+            r#"{"chap":"(hidden)","name":"ops","password":"(hidden)","url":"(hidden)"}"#
+        );
+        assert_eq!(redact(br#"["secret"]"#, rules, None), "");
+        assert_eq!(redact(b"", rules, Some("ci".to_owned())), r#"{"(name)":"ci"}"#);
     }
 
     #[test]

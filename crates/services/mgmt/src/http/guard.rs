@@ -101,8 +101,8 @@ async fn change(
     next: Next,
 ) -> ApiResult<Response> {
     let idempotency = Idempotency::of(&secret, &parts, &body)?;
-    let volume = audit::volume_name(&app, &parts).await;
-    let intent = audit::Intent::new(audit::request(&caller, &parts, &body, volume));
+    let names = audit::Names::of(&app, &parts).await;
+    let intent = audit::Intent::new(audit::request(&caller, &parts, &body, names));
     let mut batch = intent.begin();
     if let Some(idempotency) = &idempotency {
         match idempotency.claim(&app.store, batch).await? {

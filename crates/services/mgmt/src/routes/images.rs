@@ -300,7 +300,7 @@ async fn export_volume(
     let disposition = attachment(&format!("{}.{}", subject.name(), format.name()));
     // The router has removed the prefix, which other audit events have.
     parts.uri = uri;
-    let intent = audit::Intent::new(audit::request(&caller, &parts, &[], None));
+    let intent = audit::Intent::new(audit::request(&caller, &parts, &[], audit::Names::default()));
     let (started, size) = oneshot::channel();
     let (sender, mut pieces) = mpsc::channel(PIECES_MAX);
     let download = Download { app: app.clone(), subject, format, started: Some(started), sender };

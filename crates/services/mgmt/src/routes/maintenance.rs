@@ -146,7 +146,7 @@ impl Download {
         };
         // The router has removed the prefix, which other audit events have.
         parts.uri = uri;
-        Ok(Self { spool: Arc::new(spool), request: audit::request(caller, &parts, &[], None) })
+        Ok(Self { spool: Arc::new(spool), request: audit::request(caller, &parts, &[], audit::Names::default()) })
     }
 
     async fn send(self, app: &App, name: &str, kind: &'static str) -> ApiResult<Response> {

@@ -164,6 +164,10 @@ pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Stored<TokenR
     Ok(store.get(&format!("{PREFIX}{id}")).await?)
 }
 
+pub(crate) async fn name_of(store: &Store, id: &str) -> Result<Option<String>> {
+    Ok(read(store, id).await?.map(|stored| stored.value.name))
+}
+
 /// Checks a token as a client presents it.
 #[boxed]
 pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Caller>> {

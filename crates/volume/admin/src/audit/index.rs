@@ -66,7 +66,7 @@ impl Index {
             let page = events::after(client, newest, LIST_MAX as u32).await?;
             let audits = events::audits(client, &page).await?;
             let mut rows = self.rows();
-            // Another reader has started the index anew.
+            // Another reader has restarted the index.
             if rows.newest < newest {
                 continue;
             }

@@ -1,5 +1,6 @@
 //! The action and the objects of an audited request, in words that are the same for the API and the command line.
 
+use super::subject::COMMENT;
 use super::{Audit, AuditRequest};
 use cairn_stdx::ColdSort;
 use serde_json::Value;
@@ -9,7 +10,7 @@ use serde_json::Value;
 const ACTIONS: [&str; 40] = [
     "create add make invite", "set change update", "delete remove rm purge uninvite", "read", "login", "attach",
     "cancel", "clone", "detach", "drain", "evict", "expel", "export", "failback", "failover", "flatten", "forget",
-    "grow", "import imports", "join", "move", "protect", "rename", "resize", "restore restores", "resume", "retry",
+    "grow", "import imports", "join", "move", "protect", "rename", "resize", "restore restores undelete", "resume", "retry",
     "revoke", "rollback", "rotate", "run", "seal", "start", "stop", "switchover", "sync", "test", "unprotect",
     "upgrade", "verify",
 ];
@@ -39,7 +40,7 @@ impl Terms {
         let pairs = terms.objects.iter().filter_map(|name| name.split_once('@'));
         let parts: Vec<String> = pairs.flat_map(|(volume, snapshot)| [volume, snapshot].map(str::to_owned)).collect();
         terms.objects.extend(parts);
-        terms.objects.retain(|name| !["", "true", "false", "(hidden)"].contains(&name.as_str()));
+        terms.objects.retain(|name| !["", "true", "false", "(hidden)", COMMENT].contains(&name.as_str()));
         terms.objects.cold_sort();
         terms.objects.dedup();
         terms
@@ -143,6 +144,8 @@ mod tests {
             ("iscsi|lun-add|'--target=db'", "create: db"),
             ("volume|clone|a@s|b", "clone: a, a@s, b, s"),
             ("rm-cs|1025", "delete: 1025"),
+            ("volume|delete|7|#|vm1", "delete: 7, vm1"),
+            ("s3|object|undelete|b|k", "restore: b, k, undelete"),
             ("node|tls|on", "set: on, tls"),
         ] {
             let words = line.split('|').map(str::to_owned).collect();
@@ -156,6 +159,8 @@ mod tests {
             ("DELETE", "volumes/7?trash=true", "", Some("vm1"), "delete: 7, vm1"),
             ("DELETE", "volumes/7/snapshots/s", "", Some("a"), "delete: 7, a, a@s, s, snapshots"),
             ("POST", "volumes/a/snapshots", r#"{"name":"s"}"#, None, "create: a, a@s, s, snapshots"),
+            ("DELETE", "tokens/0f", r#"{"(name)":"ci"}"#, None, "delete: 0f, ci"),
+            ("POST", "s3/buckets/b/undelete?key=k", "", None, "restore: b, buckets, k"),
             ("DELETE", "volumes/export", "", None, "delete: export"),
             ("POST", "volumes/a%20b+c/rollback", r#"{"snapshot":"s"}"#, None, "rollback: a b+c, s"),
             ("POST", "users", r#"{"name":"bob","password":"(hidden)"}"#, None, "create: bob"),
