@@ -18,6 +18,7 @@ pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(get_s3_folder = Nothing, delete_s3_folder = More))
         .routes(routes!(download_s3_folder = Nothing))
+        .routes(routes!(undelete_s3_objects = Nothing))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -52,6 +53,34 @@ struct ArchiveQuery {
     prefix: Option<String>,
     /// Only checks that the download can start.
     dry_run: Option<bool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct UndeletionQuery {
+    /// The key of the object, or the folder with its `/`.
+    key: String,
+    /// Takes `key` as a folder.
+    recursive: Option<bool>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct S3Undeletion {
+    /// The number of objects that are back.
+    objects: u64,
+}
+
+/// Brings back a deleted object, or all those below a folder, by removing their delete markers.
+#[utoipa::path(post, path = "/s3/buckets/{name}/undelete", tag = "s3", params(("name" = String, Path), UndeletionQuery),
+    responses((status = 200, body = S3Undeletion)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("restore", "deleted objects in S3 bucket $1")))))]
+async fn undelete_s3_objects(
+    bucket: AdminBucket,
+    Query(UndeletionQuery { key, recursive }): Query<UndeletionQuery>,
+) -> ApiResult<(Extension<Note>, Json<S3Undeletion>)> {
+    let objects = bucket.access.undelete(key, recursive == Some(true)).await?;
+    Ok((Extension(Note(format!("restored {objects} object(s)"))), Json(S3Undeletion { objects })))
 }
 
 /// Counts the objects below a folder, up to 100,000. It needs the role admin, and is audited.

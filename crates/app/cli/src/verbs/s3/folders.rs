@@ -102,6 +102,12 @@ pub fn delete(context: &Context, bucket: &str, key: &str, with_versions: bool, y
     Ok(Tally { objects: done.deleted, failed }.report("deleted"))
 }
 
+pub fn undelete(context: &Context, bucket: &str, key: &str, is_folder: bool) -> Result<Report> {
+    let key = if is_folder { prefix_of(key) } else { key.to_owned() };
+    let objects = with_bucket(context, bucket, async |it| Ok(it.undelete(key, is_folder).await?))?;
+    Ok(Tally { objects, failed: Vec::new() }.report("restored"))
+}
+
 pub fn download(context: &Context, bucket: &str, key: &str, directory: &Path) -> Result<Report> {
     if directory == Path::new("-") {
         return Err(usage("a folder is written to a directory, and not to the standard output"));

@@ -114,6 +114,17 @@ pub enum ObjectCommand {
         #[arg(long, value_name = "ID")]
         version_id: String,
     },
+    /// Brings back a deleted object of a bucket that keeps versions, by removing its delete markers.
+    #[command(add = Facts::changes("POST /s3/buckets/{name}/undelete", Destroys::Nothing))]
+    Undelete {
+        /// The name of the bucket.
+        bucket: String,
+        /// The key of the object.
+        key: String,
+        /// Brings back all deleted objects below the folder KEY.
+        #[arg(long, short)]
+        recursive: bool,
+    },
     /// Prints a URL with which anyone can download an object until it expires.
     #[command(add = Facts::changes("POST /s3/buckets/{name}/links", Destroys::Nothing))]
     Share {
@@ -202,6 +213,7 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
                 with_bucket(context, bucket, async |it| Ok(it.restore(key.clone(), version_id.clone()).await?))?;
             Ok(Report::new(stored, |it| println!("restored {}", escape(&it.key))))
         }
+        ObjectCommand::Undelete { bucket, key, recursive } => folders::undelete(context, bucket, key, *recursive),
         ObjectCommand::Share { object, expires_in, endpoint } => {
             let new = NewLink { expires_in_seconds: *expires_in, endpoint: endpoint.clone() };
             let link = with_bucket(context, &object.bucket, async |it| Ok(it.share(object.name(), new).await?))?;
