@@ -409,29 +409,27 @@ const steps = {
     await viewer.getByLabel("Password").fill(PASSWORD);
     await viewer.keyboard.press("Enter");
     await viewer.getByText("mds.wd.offline_tout").first().waitFor();
-    const forAdmins = (path) => path[0] === "Users and tokens" || path[1] === "Channels";
-    await tour(
-      viewer,
-      PAGES.filter((path) => !forAdmins(path)),
-      async () => {
-        const names = await viewer.locator("main .button").evaluateAll((buttons) => {
-          const reasonOf = (it) => document.getElementById(it.getAttribute("aria-describedby"))?.textContent ?? "";
-          const isRefused = (it) => it.ariaDisabled === "true" && /^This needs the role \w+\.$/.test(reasonOf(it));
-          return buttons.filter((it) => !isRefused(it)).map((it) => it.textContent);
-        });
-        assert.deepEqual(
-          names.filter(
-            (name) =>
-              !/^(Copy|Try again|Refresh|Mount|Connect|CA file|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(
-                name,
-              ),
-          ),
-          [],
-          viewer.url(),
-        );
-        assert.equal(await viewer.getByRole("link", { name: /^(Users and tokens|Channels)$/ }).count(), 0);
-      },
-    );
+    await tour(viewer, PAGES, async () => {
+      const names = await viewer.locator("main .button").evaluateAll((buttons) => {
+        const reasonOf = (it) => document.getElementById(it.getAttribute("aria-describedby"))?.textContent ?? "";
+        const isRefused = (it) => it.ariaDisabled === "true" && /^This needs the role \w+\.$/.test(reasonOf(it));
+        return buttons.filter((it) => !isRefused(it)).map((it) => it.textContent);
+      });
+      assert.deepEqual(
+        names.filter(
+          (name) =>
+            !/^(Copy|Try again|Refresh|Mount|Connect|CA file|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(name),
+        ),
+        [],
+        viewer.url(),
+      );
+      if (/\/(users|tokens|sso|stopped|channels)$/.test(viewer.url()))
+        await viewer.locator("main .state").getByText("This needs the role admin.").waitFor();
+    });
+    await visit(viewer, "Volumes");
+    await viewer.getByRole("checkbox", { name: "Select all" }).check();
+    await button(viewer.getByRole("group", { name: "Selection" }), "Delete").focus();
+    await viewer.getByRole("tooltip").getByText("This needs the role operator.").waitFor();
     await visit(viewer, "Usage");
     const [file] = await Promise.all([viewer.waitForEvent("download"), button(viewer, "Download CSV").click()]);
     assert.match(file.suggestedFilename(), /^usage-.*\.csv$/);

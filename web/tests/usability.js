@@ -145,6 +145,27 @@ const steps = {
     await refuses(token, "Choose the project");
   },
 
+  async "a dialog that is sent again after a lost answer acts once, and its secret outlasts a second Enter"() {
+    await go("/tokens");
+    const loseAnswer = async (route) => {
+      await route.fetch();
+      await route.abort();
+    };
+    const dialog = await open(page, "Create token", { Name: "once" });
+    await page.route(({ pathname, search }) => pathname.endsWith("/tokens") && search === "", loseAnswer, { times: 1 });
+    await assert.rejects(submit(dialog), /did not answer/);
+    await dialog.getByLabel("Name", { exact: true }).press("Enter");
+    await shows(dialog, "Copy the token now.");
+    await page.keyboard.press("Enter");
+    const headers = { authorization: `Bearer ${await dialog.locator("code").textContent()}` };
+    assert.equal((await fetch(`${API}/api/v1/session`, { headers })).status, 200);
+    await cancel(page);
+    assert.equal((await json("token list")).filter(({ name }) => name === "once").length, 1);
+    await act(page, "Delete once");
+    await go("/audit?object=once&action=delete");
+    await shows(page, /^Deleted token “\w+” \(once\)\.$/);
+  },
+
   async "a project's token is told what it may not do or see"() {
     await go("/tokens");
     await act(page, "Create token", { Name: FIRST, Project: { option: PVC } });
@@ -238,6 +259,11 @@ const steps = {
     await shows(page, "3 object versions");
     await act(page, "Restore folder/");
     assert.equal((await json(`s3 object list ${FIRST} --recursive`)).length, 3);
+    await shell("cairn s3 object delete $FIRST folder/a --yes && cairn s3 object undelete $FIRST folder/a");
+    await assert.rejects(shell("cairn s3 object undelete $FIRST folder/a"), /no deleted object/);
+    await go(`/audit?object=${FIRST}&action=restore`);
+    await shows(page, `Restored deleted objects in S3 bucket “${FIRST}”`);
+    await shows(page, `Restored S3 object “${FIRST}” (folder/a)`);
   },
 
   async "an overwritten version of an object is restored"() {

@@ -145,6 +145,7 @@ test("an audit event is worded from its fields", () => {
     [{ kind: "command", words: ["-c", "x", "volume", "delete", "'a b'"] }, "Tried to delete volume “a b”."],
     [{ kind: "http", method: "DELETE", target: "/api/v1/volumes/7", volume: "vm1" }, "Tried to delete volume “vm1”."],
     [{ kind: "http", method: "POST", target: "/api/v1/users", body: '{"name":"ann"}' }, "Tried to create user “ann”."],
+    [{ kind: "command", words: ["volume", "delete", "7", "-y", "#", "'a b'"] }, "Tried to delete volume “7” (a b)."],
     [{ kind: "login" }, "Tried to log in."],
   ];
   for (const [fields, text] of cases) {

@@ -7,6 +7,7 @@ import { errorText, sentence } from "../lib/format";
 import { ROOT } from "../lib/root";
 import { Store } from "../lib/store";
 import { managedCluster } from "./manager";
+import { postOnce } from "./repeats";
 import type { components, paths } from "../../generated/schema";
 
 export type Schemas = components["schemas"];
@@ -30,7 +31,9 @@ export const api = createClient<Paths>({
   baseUrl: BASE,
   headers: HEADERS,
   fetch: (request) =>
-    fetch(request, request.method === "GET" ? { signal: AbortSignal.timeout(READ_TIMEOUT_MS) } : undefined),
+    request.method === "POST"
+      ? postOnce(request)
+      : fetch(request, request.method === "GET" ? { signal: AbortSignal.timeout(READ_TIMEOUT_MS) } : undefined),
 });
 
 export class ApiError extends Error {

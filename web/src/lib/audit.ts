@@ -44,6 +44,7 @@ const VERBS = new Set(
 const SYNONYMS = new Map([
   ["set", "change"],
   ["rm", "remove"],
+  ["undelete", "restore"],
   ["make", "create"],
   ["rollback", "roll back"],
   ["failover", "fail over"],
@@ -222,6 +223,7 @@ function detailsOf(key: string, value: unknown, format: Format): string[] {
   const isNothing =
     value == null || value === "" || value === "(hidden)" || (typeof value === "object" && !Object.keys(value).length);
   if (isNothing) return [];
+  if (key === "(name)") return [plain(value)];
   const name = spelled(key.replace(/_(seconds|bytes)$/, ""));
   if (Array.isArray(value)) return [`${name} ${value.map(plain).join(" ")}`];
   if (typeof value === "object") {
@@ -243,11 +245,18 @@ const OUTCOME = /^(?:was refused|was interrupted|failed and may|ended with exit 
 /** The options before a command that take a value. */
 const LEADING_OPTIONS = new Set(words("-c -o --cluster --output --mds-addr --msm"));
 /** Nouns that follow another, as in `s3 user`. */
-const SECOND_NOUNS = new Set(words("bucket channel export key policy silence snapshot target user"));
+const SECOND_NOUNS = new Set(words("bucket channel export key object policy silence snapshot target user"));
 /** Commands whose first operand is not the thing that they create. */
 const SOURCE_FIRST = new Set(["volume import", "backup create"]);
 
-function ofCommand(all: string[]): Deed {
+/** The names behind a command's ids follow it as a comment. */
+function ofCommand(recorded: string[]): Deed {
+  const end = recorded.includes("#") ? recorded.indexOf("#") : recorded.length;
+  const deed = ofTyped(recorded.slice(0, end));
+  return { ...deed, details: [...recorded.slice(end + 1).map(unquoted), ...(deed.details ?? [])] };
+}
+
+function ofTyped(all: string[]): Deed {
   let start = 0;
   while (all[start]?.startsWith("-")) start += LEADING_OPTIONS.has(all[start] ?? "") ? 2 : 1;
   return deedOfWords(all.slice(start)) ?? { verb: "run", object: `the command ${quoted(`cairn ${all.join(" ")}`)}` };

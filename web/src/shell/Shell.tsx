@@ -5,7 +5,7 @@ import { Link, useLocation } from "wouter";
 import { messageOf } from "../api/client";
 import { chooseCluster, managedCluster } from "../api/manager";
 import { useAlerts, useCluster } from "../api/queries";
-import { type Session, logOut, useMay, useOwnProject, useSeesCluster } from "../api/session";
+import { type Session, logOut, useOwnProject, useSeesCluster } from "../api/session";
 import { lostSince, useChanges } from "../api/stream";
 import { setTheme, theme, useSettled } from "../lib/browser";
 import { dateTime } from "../lib/format";
@@ -92,7 +92,6 @@ function Brand() {
 
 function Navigation({ path, onChoose }: { path: string; onChoose: () => void }) {
   const seesCluster = useSeesCluster();
-  const isAdmin = useMay("admin");
   const isCustomer = useOwnProject() !== undefined;
   const alerts = useAlerts().data?.filter(({ silenced }) => !silenced) ?? [];
   const tone = alerts.some(({ severity }) => severity.endsWith("critical")) ? "bad" : "warn";
@@ -102,9 +101,7 @@ function Navigation({ path, onChoose }: { path: string; onChoose: () => void }) 
       {SECTIONS.map((group, index) => (
         <ul key={index}>
           {group
-            .filter(({ audience }) =>
-              audience ? { anyone: true, admins: isAdmin, customers: isCustomer }[audience] : seesCluster,
-            )
+            .filter(({ audience }) => (audience ? { anyone: true, customers: isCustomer }[audience] : seesCluster))
             .map(({ href, title, also }) => (
               <li key={href}>
                 <Link

@@ -1,7 +1,8 @@
 // Every view's URL, and the sections of the navigation.
 
 import { Link, Redirect, Route, Switch } from "wouter";
-import { useOwnProject, useSeesCluster } from "../api/session";
+import { useMay, useOwnProject, useSeesCluster } from "../api/session";
+import { AccessRefused } from "../pages/access/shared";
 import { SingleSignOn } from "../pages/access/SingleSignOn";
 import { StoppedPermissions } from "../pages/access/Stopped";
 import { Tokens } from "../pages/access/Tokens";
@@ -58,7 +59,7 @@ interface Section {
   /** Other top-level paths that belong to it. */
   also?: string[];
   /** Who sees it, if not every user. `anyone` includes tokens that are limited to a tag. */
-  audience?: "admins" | "anyone" | "customers";
+  audience?: "anyone" | "customers";
 }
 
 export const SECTIONS: Section[][] = [
@@ -87,7 +88,7 @@ export const SECTIONS: Section[][] = [
     { href: "/usage", title: "Usage", key: "i", audience: "anyone" },
   ],
   [
-    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso", "/stopped"], audience: "admins" },
+    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso", "/stopped"] },
     { href: "/security", title: "Security", key: "y" },
     { href: "/maintenance", title: "Maintenance", key: "m" },
     { href: "/settings", title: "Settings", key: "s" },
@@ -107,6 +108,7 @@ function lastSegment(): string {
 export function Routes() {
   const seesCluster = useSeesCluster();
   const project = useOwnProject();
+  const isAdmin = useMay("admin");
   return (
     <Switch>
       <Route path="/">{seesCluster ? <Overview /> : <Redirect to="/volumes" replace />}</Route>
@@ -156,6 +158,7 @@ export function Routes() {
       <Route path="/ha" component={Ha} />
       <Route path="/events">{() => <Events audit={false} />}</Route>
       <Route path="/audit">{() => <Events audit />}</Route>
+      {!isAdmin && <Route path={/^\/(users|sso|tokens|stopped)\/?$/} component={AccessRefused} />}
       <Route path="/users" component={Users} />
       <Route path="/sso" component={SingleSignOn} />
       <Route path="/tokens" component={Tokens} />

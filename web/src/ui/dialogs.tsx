@@ -3,6 +3,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { type FormEvent, Fragment, type ReactNode, useEffect, useId, useRef, useState } from "react";
 import { ApiError, live, messageOf, refresh, useError } from "../api/client";
+import { forgetUnanswered } from "../api/repeats";
 import { type Precondition, type Seen, isChange, reread } from "../api/seen";
 import { type Role, useMay } from "../api/session";
 import { errorText } from "../lib/format";
@@ -19,6 +20,7 @@ const toasts = new Store<{ id: number; text: string }[]>([]);
 let lastId = 0;
 
 export function openDialog(content: ReactNode): void {
+  forgetUnanswered();
   current.set({ id: ++lastId, content });
 }
 

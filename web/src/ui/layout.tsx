@@ -4,7 +4,7 @@ import type { UseQueryResult } from "@tanstack/react-query";
 import { type ReactNode, useEffect } from "react";
 import { Link, useLocation } from "wouter";
 import { ApiError, messageOf, useError } from "../api/client";
-import { useSeesCluster } from "../api/session";
+import { type Role, useMay, useSeesCluster } from "../api/session";
 import { clock } from "../lib/browser";
 import { dateTime, timeZone } from "../lib/format";
 import { useStore } from "../lib/store";
@@ -81,6 +81,16 @@ export function Empty({ title, children, action }: { title: string; children?: R
       {children && <p>{children}</p>}
       {action}
     </div>
+  );
+}
+
+/** Says why a user lacks these panels. They make no request then, so the audit log gets no denial. */
+export function Restricted({ needs, children }: { needs: Role; children?: ReactNode }) {
+  if (useMay(needs)) return children;
+  return (
+    <Panel>
+      <Empty title="Not available to you">This needs the role {needs}.</Empty>
+    </Panel>
   );
 }
 

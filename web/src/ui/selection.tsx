@@ -1,7 +1,6 @@
 // Rows that are selected for a common action.
 
 import { type ReactNode, useState } from "react";
-import { useMay } from "../api/session";
 import { count } from "../lib/format";
 import { Button } from "./Button";
 import { toast } from "./dialogs";
@@ -40,12 +39,12 @@ export function useSelection<T extends Item>(scope: string): Selection<T> {
   };
 }
 
-/** A column of check boxes, for users who may change something. `itemOf` is undefined for a row without one. */
+/** A column of check boxes. `itemOf` is undefined for a row without one. */
 export function useSelectColumn<Row, T extends Item>(
   selection: Selection<T>,
   itemOf: (row: Row) => T | undefined,
   all: { total: number; select: () => void },
-): Column<Row> | false {
+): Column<Row> {
   const { items, has, set, remove } = selection;
   const heading = (
     <input
@@ -71,7 +70,7 @@ export function useSelectColumn<Row, T extends Item>(
       )
     );
   };
-  return useMay("operator") && { title: "Selected", kind: "select", width: 38, heading, cell };
+  return { title: "Selected", kind: "select", width: 38, heading, cell };
 }
 
 /** The actions on the selected rows. It floats over the page, so that no row moves when it appears. */

@@ -103,12 +103,11 @@ fn a_search_among_a_million_audit_events_takes_less_than_a_second() {
     let search = || api.get("/events?object=needle&action=delete").expect(200);
     // Until the index has caught up, a page scans only a part of the log.
     process::poll("the index has all events", 10 * HANGS, || search()["next_cursor"].is_null().then_some(()));
-    let started = cairn_env_real::clock::monotonic();
+    let started = process::now();
     assert_eq!(search()["items"].as_array().map(Vec::len), Some(1));
-    let answered = cairn_env_real::clock::monotonic();
-    let by_request = answered.saturating_since(started);
+    let by_request = started.elapsed();
     let listed = cluster.cairn(&["event", "list", "--object", "needle", "--action", "delete"]).must_succeed("search");
-    let by_command = cairn_env_real::clock::monotonic().saturating_since(answered);
+    let by_command = started.elapsed() - by_request;
     assert!(listed.contains("cairn volume delete needle"), "{listed}");
     println!("the request took {by_request:?}, and the command {by_command:?}");
     assert!(by_request.max(by_command).as_secs() < 1);

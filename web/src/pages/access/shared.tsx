@@ -3,7 +3,7 @@
 import { api, everything, useLive } from "../../api/client";
 import { ROLES, type Role } from "../../api/session";
 import { type Bound, SelectField } from "../../ui/fields";
-import { Tabs } from "../../ui/layout";
+import { Page, Restricted, Tabs } from "../../ui/layout";
 import { useProjects } from "../security/Projects";
 
 export const TITLE = "Users and tokens";
@@ -14,6 +14,15 @@ export function AccessTabs() {
       label={TITLE}
       tabs={{ "/users": "Users", "/tokens": "Tokens", "/sso": "Single sign-on", "/stopped": "Stopped" }}
     />
+  );
+}
+
+export function AccessRefused() {
+  return (
+    <Page title={TITLE}>
+      <AccessTabs />
+      <Restricted needs="admin" />
+    </Page>
   );
 }
 

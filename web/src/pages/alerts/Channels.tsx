@@ -7,7 +7,7 @@ import { errorText, listText, parseCount, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status, When } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
-import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { Empty, Loaded, Page, Panel, Restricted } from "../../ui/layout";
 import { nameOf } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
 import { AlertTabs } from "./shared";
@@ -75,24 +75,32 @@ const COLUMNS: Columns<Channel> = [
 ];
 
 export function Channels() {
-  const channels = useLive(["channels"], ["alerts"], () => everything((page) => api.GET("/channels", page)));
   const create = (
     <Action needs="admin" primary dialog={<EditChannel />}>
       Add channel
     </Action>
   );
+  return (
+    <Page title="Alerts" actions={create}>
+      <AlertTabs />
+      <Restricted needs="admin">
+        <ChannelList />
+      </Restricted>
+    </Page>
+  );
+}
+
+function ChannelList() {
+  const channels = useLive(["channels"], ["alerts"], () => everything((page) => api.GET("/channels", page)));
   const empty = (
     <Empty title="No channels">Nobody is told of alerts. A channel sends them by mail, to Slack or to a webhook.</Empty>
   );
   return (
-    <Page title="Alerts" actions={create}>
-      <AlertTabs />
-      <Panel>
-        <Loaded query={channels}>
-          {(rows) => <Table label="Channels" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />}
-        </Loaded>
-      </Panel>
-    </Page>
+    <Panel>
+      <Loaded query={channels}>
+        {(rows) => <Table label="Channels" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />}
+      </Loaded>
+    </Panel>
   );
 }
 

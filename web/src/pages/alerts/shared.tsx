@@ -1,7 +1,6 @@
 // What the alert pages share: their tabs, the rules, and the dialog that creates a silence.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
-import { useMay } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
@@ -9,8 +8,12 @@ import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Tabs } from "../../ui/layout";
 
 export function AlertTabs() {
-  const channels: Record<string, string> = useMay("admin") ? { "/alerts/channels": "Channels" } : {};
-  const tabs = { "/alerts": "Active", "/alerts/silences": "Silences", ...channels, "/alerts/rules": "Rules" };
+  const tabs = {
+    "/alerts": "Active",
+    "/alerts/silences": "Silences",
+    "/alerts/channels": "Channels",
+    "/alerts/rules": "Rules",
+  };
   return <Tabs label="Alerts" tabs={tabs} />;
 }
 

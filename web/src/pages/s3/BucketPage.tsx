@@ -5,7 +5,7 @@ import { api, call, useLive } from "../../api/client";
 import { useMay } from "../../api/session";
 import { bytes, plural } from "../../lib/format";
 import { Notice } from "../../ui/display";
-import { Empty, Page, Panel, Tabs, dataOf } from "../../ui/layout";
+import { Page, Restricted, Tabs, dataOf } from "../../ui/layout";
 import { POLLED, bucketUrl, exposureOf, useSettings } from "./shared";
 
 export const inBucket = (name: string) => ({ params: { path: { name } } });
@@ -26,24 +26,18 @@ export function BucketPage({ name, actions, children }: { name: string; actions?
   );
   return (
     <Page title={name} parent={["Buckets", "/s3/buckets"]} status={status} actions={actions}>
-      {isAdmin ? (
-        <>
-          <Tabs
-            label="Bucket"
-            tabs={{ [bucketUrl(name)]: "Objects", [`${bucketUrl(name)}/settings`]: "Bucket settings" }}
-          />
-          {exposure && (
-            <Notice tone={settings?.anyone_can_write ? "bad" : "warn"}>
-              <strong>This bucket is public.</strong> {exposure}, without a key, in all or part of it.
-            </Notice>
-          )}
-          {children}
-        </>
-      ) : (
-        <Panel>
-          <Empty title="Not available to you">The objects and settings of a bucket need the role admin.</Empty>
-        </Panel>
-      )}
+      <Restricted needs="admin">
+        <Tabs
+          label="Bucket"
+          tabs={{ [bucketUrl(name)]: "Objects", [`${bucketUrl(name)}/settings`]: "Bucket settings" }}
+        />
+        {exposure && (
+          <Notice tone={settings?.anyone_can_write ? "bad" : "warn"}>
+            <strong>This bucket is public.</strong> {exposure}, without a key, in all or part of it.
+          </Notice>
+        )}
+        {children}
+      </Restricted>
     </Page>
   );
 }

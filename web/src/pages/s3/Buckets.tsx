@@ -59,7 +59,7 @@ function BucketName({ bucket: { name, grants, configured } }: { bucket: Bucket }
   const warning = mayBePublic && settings ? exposureOf(settings) : hasPublicAcl && "Public ACL";
   return (
     <>
-      {isAdmin ? <Link href={bucketUrl(name)}>{name}</Link> : name} {warning && <Badge tone="warn">{warning}</Badge>}
+      <Link href={bucketUrl(name)}>{name}</Link> {warning && <Badge tone="warn">{warning}</Badge>}
     </>
   );
 }

@@ -2,13 +2,12 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { seenAt } from "../../api/seen";
-import { useMay } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { capitalize, count, duration, listText, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
-import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { Empty, Loaded, Page, Panel, Restricted } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { POLLED, S3Tabs, TITLE } from "./shared";
 
@@ -95,16 +94,10 @@ export function Feeds() {
   return (
     <Page title={TITLE}>
       <S3Tabs />
-      {useMay("admin") ? (
-        <>
-          <FeedsPanel />
-          <EndpointsPanel />
-        </>
-      ) : (
-        <Panel>
-          <Empty title="Not available to you">Replication and events need the role admin.</Empty>
-        </Panel>
-      )}
+      <Restricted needs="admin">
+        <FeedsPanel />
+        <EndpointsPanel />
+      </Restricted>
     </Page>
   );
 }
