@@ -23,7 +23,7 @@ pub fn hide_keys(text: &mut String, audit: Option<&mut Audit>) {
 
 /// The same for the names of files and directories.
 pub fn hide_files(text: &mut String, audit: Option<&mut Audit>) {
-    rewrite(text, audit, hide_paths);
+    rewrite(text, audit, |audit| hide_paths(audit).or_else(|| hide_lost_files(audit)));
 }
 
 /// Removes the names of files and objects from the subject of a job of this kind, and from its error and its step.
@@ -93,6 +93,34 @@ fn hide_paths(audit: &mut Audit) -> Option<String> {
     }
     audit.outcome.clear();
     Some(audit.to_string())
+}
+
+/// The refusal to remove a server, a disk or a host names the files that would be lost.
+fn hide_lost_files(audit: &mut Audit) -> Option<String> {
+    let mut outcome = audit.outcome.clone();
+    let is_removal = match &audit.request {
+        AuditRequest::Command { words } => {
+            outcome += &words[typed_length(words)..].concat();
+            let has = |names: &[&str]| words.iter().any(|word| names.contains(&word.as_str()));
+            has(&["rm-cs", "replace-cs"])
+                || has(&["cs", "disk", "node"]) && has(&["delete", "remove", "replace", "join"])
+        }
+        AuditRequest::Http { target, .. } => target.contains("/v1/servers/") || target.contains("/v1/hosts/"),
+        AuditRequest::Login => false,
+    };
+    if !is_removal || !outcome.contains('/') {
+        return None;
+    }
+    if let AuditRequest::Command { words } = &mut audit.request {
+        words.truncate(typed_length(words));
+    }
+    audit.outcome.clear();
+    Some(audit.to_string())
+}
+
+/// In an event without a fact, the outcome of a command follows in its words.
+fn typed_length(words: &[String]) -> usize {
+    words.iter().position(|word| word == "was" || word == "failed").unwrap_or(words.len())
 }
 
 fn is_job_command(words: &[String]) -> bool {
@@ -172,6 +200,9 @@ mod tests {
             (r#"POST /api/v1/files/clones {"source":"/x"}"#, "POST /api/v1/files/clones (hidden)"),
             ("DELETE /api/v1/directories?path=/x was refused: x", "DELETE /api/v1/directories (hidden)"),
             (r#"POST /api/v1/backup-targets/t/restore {"path":"x"}"#, "POST /api/v1/backup-targets/t/restore (hidden)"),
+            ("cairn node delete a was refused or failed: /hr/x would be lost", "cairn node delete a"),
+            ("DELETE /api/v1/hosts/a was refused with status 409: /hr/x would be lost", "DELETE /api/v1/hosts/a"),
+            ("cairn disk delete /dev/sdb", "cairn disk delete /dev/sdb"),
             ("cairn volume clone a@b file", "cairn volume clone a@b file"),
             ("cairn backup restore vm1", "cairn backup restore vm1"),
             ("DELETE /api/v1/volumes/files?force=true", "DELETE /api/v1/volumes/files?force=true"),
