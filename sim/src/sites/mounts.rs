@@ -38,6 +38,7 @@ async fn mount(shared: Rc<Shared>, machine: &Machine, config: ClientConfig) -> M
     let backend = ClientBackend::new(connect(&config).await.client).sharing(machine.addrs[0].ip());
     let settings = Settings { shared: true, lease_wait_seconds: 60, ..Settings::default() };
     let core = Core::new(Rc::new(backend), Log::silent(), settings, std::sync::mpsc::channel().0);
+    core.backend.bind_changes_to_session();
     core.start_clock();
     Mount { core, shared }
 }

@@ -200,6 +200,8 @@ fn start_core(runner: &dyn Runner, options: &MountOptions, mount_id: u64) -> Res
     let small = cairn_vfs::small::Options { async_metadata, fail_on_no_space, is_stateless: false, log: log.clone() };
     runner.start(Box::new(move |backend| {
         let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
+        // A change may rest on a lock, which ends with the session.
+        backend.bind_changes_to_session();
         install(id, Core::with_id(mount_id, backend, core_log, settings, notices));
     }));
     Ok(Started { id, log, notices: notices_received })

@@ -9,6 +9,13 @@ use cairn_wire::mds::MdsError;
 use std::cell::Cell;
 use std::rc::Rc;
 
+/// When a change began; see [`Context::may_be_superseded`].
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    write_losses: u64,
+    kills: u64,
+}
+
 /// Shared by all parts of one mount.
 pub(crate) struct Context {
     pub backend: Rc<dyn Backend>,
@@ -18,6 +25,8 @@ pub(crate) struct Context {
     pub id: u64,
     now_tick: Cell<u64>,
     write_losses: Cell<u64>,
+    /// Callers that were killed while their requests went on.
+    kills: Cell<u64>,
     has_unsynced_loss: Cell<bool>,
     stays_read_only: Cell<bool>,
     has_lost_lock: Cell<bool>,
@@ -34,6 +43,7 @@ impl Context {
             id,
             now_tick: Cell::default(),
             write_losses: Cell::default(),
+            kills: Cell::default(),
             has_unsynced_loss: Cell::default(),
             stays_read_only: Cell::default(),
             has_lost_lock: Cell::default(),
@@ -100,10 +110,20 @@ impl Context {
         self.has_unsynced_loss.take()
     }
 
-    /// True if a stateless front end has lost a lease or its session since [`Self::write_losses`] was `losses`. The
-    /// client may then have repeated its call at another server, so the call must not take effect here.
-    pub fn may_be_superseded(&self, losses: u64) -> bool {
-        self.settings.is_stateless && self.write_losses.get() != losses
+    pub fn count_kill(&self) {
+        self.kills.update(|count| count + 1);
+    }
+
+    pub fn moment(&self) -> Moment {
+        Moment { write_losses: self.write_losses.get(), kills: self.kills.get() }
+    }
+
+    /// True if a lease or the session was lost since a change began, and its caller may have stopped waiting. The
+    /// client of a stateless front end may have repeated it at another server, and a killed process has given up its
+    /// locks. Other hosts may have worked on the file since, so the change must not take effect.
+    pub fn may_be_superseded(&self, began: Moment) -> bool {
+        let may_be_abandoned = self.settings.is_stateless || self.kills.get() != began.kills;
+        may_be_abandoned && self.write_losses.get() != began.write_losses
     }
 
     /// The errno of a failed call. The error is logged if the errno alone would not explain it.

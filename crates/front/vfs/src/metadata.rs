@@ -1,6 +1,7 @@
 //! Sends requests to the metadata servers, and tracks which cached attributes they make stale.
 
-use crate::context::Context;
+use crate::backend::CallDone;
+use crate::context::{Context, Moment};
 use crate::core::Done;
 use crate::file::table::AttrAge;
 use crate::invariants::CHECKED_MAX;
@@ -8,6 +9,7 @@ use crate::kernel::writeback::KernelInodes;
 use crate::operation::callback;
 use crate::snapshots::Snapshots;
 use crate::{Errno, snapshots};
+use cairn_env_real::runtime;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, MdsError, MdsReply, MdsRequest, ask};
@@ -83,16 +85,37 @@ impl MetadataCalls {
 
     /// Calls the metadata servers.
     pub fn call(self: &Rc<Self>, request: MdsRequest, then: impl FnOnce(Result<MdsReply, MdsError>) + 'static) {
+        self.send(request, self.context.moment(), Box::new(then));
+    }
+
+    fn send(self: &Rc<Self>, request: MdsRequest, began: Moment, then: CallDone) {
         if self.context.is_read_only() && request.changes_files() {
             return then(Err(MdsError::Posix(libc::EROFS)));
         }
+        // The caller of a removal repeats it, because it has to pin the file again.
+        let may_repeat = request.changes_files() && !request.takes_name() && !self.context.settings.is_stateless;
+        let again = may_repeat.then(|| request.clone());
         let effects = self.note_request(&request);
         let this = Rc::clone(self);
         let done = move |result: Result<MdsReply, MdsError>| {
             this.note_reply(effects, &result);
-            then(result);
+            match (result, again) {
+                (Err(MdsError::NotSent(_)), Some(request)) => this.repeat_in_next_session(request, began, then),
+                (result, _) => then(result),
+            }
         };
         snapshots::tree::send(&self.snapshots, request, Box::new(done));
+    }
+
+    /// The session ended before a change was sent. The change goes on unless its lock or its caller is gone.
+    fn repeat_in_next_session(self: Rc<Self>, request: MdsRequest, began: Moment, then: CallDone) {
+        // The task runs when every part of the mount has heard of the end, and so knows the lost locks.
+        runtime::spawn(async move {
+            if self.context.may_be_superseded(began) {
+                return then(Err(MdsError::Posix(libc::EBUSY)));
+            }
+            self.send(request, began, then);
+        });
     }
 
     fn note_request(&self, request: &MdsRequest) -> CacheEffects {

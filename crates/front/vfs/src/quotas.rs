@@ -169,11 +169,11 @@ impl QuotaRetries {
         }
         let owner = Rc::clone(self);
         let again = request.clone();
-        let losses = self.context.write_losses();
+        let began = self.context.moment();
         let then = move |answer| match answer {
             Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
                 cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
-                if owner.context.may_be_superseded(losses) {
+                if owner.context.may_be_superseded(began) {
                     return done(Err(MdsError::Posix(libc::EBUSY)));
                 }
                 owner.send_again(again, retries - 1, done);

@@ -84,6 +84,7 @@ impl Mount {
             SmallFiles::over(backend, Options { async_metadata: is_async, log: Log::silent(), ..Options::default() });
         let settings = Settings { lease_wait_seconds: 600, ..Settings::default() };
         let core = Core::new(backend, Log::silent(), settings, notices);
+        core.backend.bind_changes_to_session();
         core.start_clock();
         Self { shared, process, is_async, core, started, failure: None }
     }

@@ -14,4 +14,6 @@ pub mod table;
 pub(crate) mod turns;
 
 #[cfg(test)]
+mod failure_tests;
+#[cfg(test)]
 mod stateless_tests;

@@ -3,8 +3,8 @@
 //! A process cannot exit while its FUSE request is unanswered. The kernel cancels a request with `FUSE_INTERRUPT`, but
 //! that message does not reach this crate. So once a second the mount looks in `/proc` at each caller that has waited
 //! for over a second, whether for free space, a metadata quorum, enough replicas or another client's lease. A caller
-//! that is being killed gets `EINTR`. Its operation continues and may still take effect, as on any network file system.
-//! The order of other operations does not change.
+//! that is being killed gets `EINTR`. Its operation continues and may still take effect, but not in a later session
+//! (`Context::may_be_superseded`). The order of other operations does not change.
 
 use crate::Errno;
 use crate::context::Context;
@@ -214,6 +214,7 @@ impl Waits {
             if state.killed || state.exiting {
                 let entry = self.waiting.borrow_mut().remove(&number);
                 if let Some(request) = entry {
+                    self.context.count_kill();
                     request.reply.interrupt();
                 }
             }

@@ -92,10 +92,10 @@ impl Core {
 
     /// As [`Core::make_node`]. The default ACL of the directory applies, or else `umask`.
     pub fn make_node_inheriting(self: &Rc<Self>, entry: EntryName, node: NewNode, umask: u32, done: Done<Stat>) {
-        let losses = self.context.write_losses();
+        let began = self.context.moment();
         spawn_operation(self, done, async move |core: Rc<Self>| {
             let Creation { node, presets } = Creation::plan(&core, entry.parent, node, umask, None).await?;
-            if core.context.may_be_superseded(losses) {
+            if core.context.may_be_superseded(began) {
                 return Err(Errno::EBUSY);
             }
             completion(|done| core.make_node_with(entry.parent, entry.name, node, presets, done)).await
@@ -125,10 +125,10 @@ pub fn create_dated(
     flags: i32,
     done: Done<(Stat, Opened)>,
 ) {
-    let losses = core.context.write_losses();
+    let began = core.context.moment();
     spawn_operation(core, done, async move |core: Rc<Core>| {
         let Creation { node, presets } = Creation::plan(&core, entry.parent, node, umask, times_ns).await?;
-        if core.context.may_be_superseded(losses) {
+        if core.context.may_be_superseded(began) {
             return Err(Errno::EBUSY);
         }
         completion(|done| core.create_with(entry.parent, entry.name, node, presets, flags, done)).await

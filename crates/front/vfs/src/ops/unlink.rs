@@ -10,11 +10,11 @@ use std::rc::Rc;
 
 /// Sends `request`, an unlink or a rename that removes the name `entry`.
 pub(super) async fn remove(core: &Core, entry: &EntryName, request: &MdsRequest) -> Result<(), Errno> {
+    let began = core.context.moment();
     loop {
-        let losses = core.context.write_losses();
         let pinned = pin_if_last_name(core, entry).await;
         // By now the name may belong to another file.
-        if core.context.may_be_superseded(losses) {
+        if core.context.may_be_superseded(began) {
             return Err(Errno::EBUSY);
         }
         let changes = core.mds.change_count();

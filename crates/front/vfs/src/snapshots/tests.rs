@@ -27,7 +27,7 @@ const SAVED: InodeId = InodeId(6);
 const EMPTY: InodeId = InodeId(7);
 /// The only file outside the root.
 const ELSEWHERE: InodeId = InodeId(8);
-const SIZE: u64 = 100;
+pub(crate) const SIZE: u64 = 100;
 const FIRST: SnapshotId = SnapshotId(20);
 const SECOND: SnapshotId = SnapshotId(21);
 
@@ -39,10 +39,10 @@ type Outcome = Rc<Cell<Option<Result<(), Errno>>>>;
 pub(crate) struct World {
     pub(crate) steps: RefCell<Vec<Step>>,
     /// Steps of this name do not end until they are let go.
-    held: Cell<Step>,
+    pub(crate) held: Cell<Step>,
     parked: RefCell<Vec<CloseDone>>,
     /// The next step of this name fails.
-    failing: Cell<Step>,
+    pub(crate) failing: Cell<Step>,
     /// A cut fails for that reason, and not for lack of space.
     is_slow: Cell<bool>,
     listener: RefCell<Option<Listener>>,
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    fn let_go(&self) {
+    pub(crate) fn let_go(&self) {
         self.held.set("");
         for end in self.parked.take() {
             end();
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Exactly these steps begin next.
-    async fn expect(&self, wanted: &[Step]) {
+    pub(crate) async fn expect(&self, wanted: &[Step]) {
         let begun = async {
             while self.steps.borrow().len() < wanted.len() {
                 sleep(Duration::from_millis(1)).await;

@@ -30,7 +30,11 @@ pub(super) async fn setattr(core: &Rc<Core>, inode: InodeId, set: SetAttr, by: C
     }
     let truncating_handle = by.handle.filter(|_| set.size.is_some());
     let may_start_over = truncating_handle.is_none() && !core.context.settings.is_stateless;
+    let began = core.context.moment();
     loop {
+        if core.context.may_be_superseded(began) {
+            return Err(Errno::EBUSY);
+        }
         let set = times::after_earlier_writes(core, inode, set.clone(), by).await?;
         if let Some(handle) = truncating_handle {
             core.handles.get_for_io(handle)?;
@@ -60,9 +64,9 @@ async fn with_set_id_cleared(core: &Core, inode: InodeId, set: SetAttr, by: Chan
     if !clears {
         return Ok(set);
     }
-    let losses = core.context.write_losses();
+    let began = core.context.moment();
     let attr = core.mds.answer(ask::GetAttr { inode }).await?;
-    if core.context.may_be_superseded(losses) {
+    if core.context.may_be_superseded(began) {
         return Err(Errno::EBUSY);
     }
     let cleared = mode_without_privileges(attr.mode);
@@ -72,7 +76,7 @@ async fn with_set_id_cleared(core: &Core, inode: InodeId, set: SetAttr, by: Chan
 /// Sets exactly these attributes. A truncation fails once [`File::fences`] differs from `fences`.
 pub(super) async fn apply(core: &Rc<Core>, inode: InodeId, set: SetAttr, fences: u64) -> Result<Stat, Errno> {
     // After a failover, another server may have carried out this truncation, and later writes too.
-    let losses = core.context.write_losses();
+    let began = core.context.moment();
     while let Some(size) = set.size {
         if size == 0 && core.lock_files.contains(inode) {
             let file = core.files.get_or_insert(inode);
@@ -88,7 +92,7 @@ pub(super) async fn apply(core: &Rc<Core>, inode: InodeId, set: SetAttr, fences:
         if forward(core, &file, FileAction::Truncate { size }, Buf::default()).await?.is_some() {
             break;
         }
-        if core.context.may_be_superseded(losses) {
+        if core.context.may_be_superseded(began) {
             return Err(Errno::EBUSY);
         }
     }
@@ -103,12 +107,12 @@ pub(crate) async fn update(core: &Core, inode: InodeId, set: SetAttr) -> Result<
     let Some(file) = core.files.get(inode) else {
         return Ok(core.attrs.stat(core.mds.answer(ask::SetAttr { inode, set }).await?));
     };
-    let losses = core.context.write_losses();
+    let began = core.context.moment();
     let _update = core.leases.lock_attributes(&file).await;
     // Unreported changes are sent along, so that no later report overwrites a time that a program has set.
     let fences = file.fences.get();
     let dirty = core.leases.take_update(&file).await?;
-    if core.context.may_be_superseded(losses) {
+    if core.context.may_be_superseded(began) {
         core.dirty.restore_update(&file, fences, &dirty);
         return Err(Errno::EBUSY);
     }
@@ -122,13 +126,13 @@ async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences:
     if core.context.is_read_only() {
         return Err(Errno::EROFS);
     }
-    let losses = core.context.write_losses();
+    let began = core.context.moment();
     // The lease is kept until the new size is stored.
     let _writer = core.leases.count_writer(file);
     let _truncation = count_truncation(file);
     let leased = callback(|then| core.leases.begin_use(file, Waiter { need: LeaseMode::Exclusive, opens: true, then }));
     let leased = leased.await.map(drop);
-    if core.context.may_be_superseded(losses) {
+    if core.context.may_be_superseded(began) {
         return Err(Errno::EBUSY);
     }
     leased?;

@@ -3,6 +3,7 @@
 //! A write sets the time late: when its page is written back, and when the holder of the lease reports it.
 
 use crate::backend::Volume;
+use crate::context::Moment;
 use crate::core::Core;
 use crate::file::table::{File, Waiter};
 use crate::kernel::dirty_pages;
@@ -46,9 +47,9 @@ pub(super) async fn after_earlier_writes(
         }
     } else if core.backend.can_listen() {
         let action = FileAction::SetTimes { atime_ns: set.atime_ns, mtime_ns };
-        let losses = core.context.write_losses();
-        in_task(settle_other_writer(Rc::clone(core), inode, action, losses)).await;
-        if core.context.may_be_superseded(losses) {
+        let began = core.context.moment();
+        in_task(settle_other_writer(Rc::clone(core), inode, action, began)).await;
+        if core.context.may_be_superseded(began) {
             return Err(Errno::EBUSY);
         }
     }
@@ -56,13 +57,13 @@ pub(super) async fn after_earlier_writes(
 }
 
 /// Recalls the lease of a writer on another mount. One that keeps it carries `action` out itself.
-async fn settle_other_writer(core: Rc<Core>, inode: InodeId, action: FileAction, losses: u64) {
-    let begun = monotonic();
+async fn settle_other_writer(core: Rc<Core>, inode: InodeId, action: FileAction, began: Moment) {
+    let first_asked = monotonic();
     while has_writer(&core, inode).await && !recall_writer(&core, inode).await {
-        let may_ask = !core.context.may_be_superseded(losses) && !core.context.is_read_only();
+        let may_ask = !core.context.may_be_superseded(began) && !core.context.is_read_only();
         if !may_ask
             || core.forwarder.ask_holders(inode, action).await.is_some()
-            || runtime::since(begun) >= RETRY_TIME_MAX
+            || runtime::since(first_asked) >= RETRY_TIME_MAX
         {
             return;
         }
