@@ -23,10 +23,15 @@ pub(crate) fn count_truncation(file: &Rc<File>) -> Guard {
 }
 
 impl FileIo {
-    /// Returns once the lease is exclusive, no truncation or snapshot is in progress, and everything past EOF is zero
+    /// Returns once the lease is exclusive, no truncation or snapshot is in progress, and the file may grow to `end`
     /// (F6). The lease may be lost meanwhile, so the caller must check its handle again. With a `writer`, it waits for
-    /// free space if a snapshot needs some.
-    pub async fn prepare_change(self: &Rc<Self>, file: &Rc<File>, writer: Option<Caller>) -> Result<(), Errno> {
+    /// free space if it needs some.
+    pub async fn prepare_change(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        end: u64,
+        writer: Option<Caller>,
+    ) -> Result<(), Errno> {
         loop {
             let fences = file.fences.get();
             if self.context.is_read_only() {
@@ -52,14 +57,21 @@ impl FileIo {
                     io.zero_stale_tail(&file).await;
                     Ok(())
                 });
+            } else if end > file.size()
+                && let Some(errno) = file.writes.take_tail_failure()
+            {
+                match writer {
+                    Some(caller) if errno == Errno::ENOSPC => self.wait_for_space(file, fences, caller).await?,
+                    _ => return Err(errno),
+                }
             } else {
                 return Ok(());
             }
         }
     }
 
-    /// Durably zeroes stale data past EOF, once per lease. After a failure the next lease tries again (F6). Call it
-    /// with the attributes locked, so that no larger size is reported meanwhile.
+    /// Durably zeroes stale data past EOF. After a failure the file cannot grow (F6). Call it with the attributes
+    /// locked, so that no larger size is reported meanwhile.
     pub async fn zero_stale_tail(&self, file: &Rc<File>) {
         assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
@@ -69,10 +81,21 @@ impl FileIo {
         let offset = file.coming_end();
         let fences = file.fences.get();
         let op = BlockOp::WriteZeroes { offset, len: FILE_SIZE_MAX - offset, fua: true };
-        if self.run(file, LeaseMode::Exclusive, op).await.is_ok() && file.fences.get() == fences {
-            let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
-            // Until this has committed, what is appended to a clone would pass for what it has inherited (F8).
-            let _ = self.mds.answer(ask::SetAttr { inode: file.inode, set }).await;
+        let zeroed = self.run(file, LeaseMode::Exclusive, op).await;
+        if file.fences.get() != fences {
+            return;
         }
+        if let Err(errno) = zeroed {
+            if errno == Errno::EIO {
+                self.context.log.line(format_args!(
+                    "{}: cannot grow, because old data past its end cannot be erased; copy the file, or shorten it",
+                    file.inode
+                ));
+            }
+            return file.writes.note_unzeroed_tail(errno);
+        }
+        let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
+        // Until this has committed, what is appended to a clone would pass for what it has inherited (F8).
+        let _ = self.mds.answer(ask::SetAttr { inode: file.inode, set }).await;
     }
 }

@@ -31,8 +31,8 @@
 //!   accepted only through such a handle.
 //! - F6: everything past EOF is zero, so a file can grow without a write. A dead writer, or the source of a clone, may
 //!   have written beyond the recorded size (`remains`). What F8 does not take into the file is stale, and is zeroed
-//!   before the next change. If the end of the file is lost or damaged, the change proceeds without zeroing and the
-//!   next lease tries again.
+//!   before the next change. If the end of the file is lost or damaged, only changes that do not extend the
+//!   file proceed without zeroing.
 //! - F7: a size is sent to the metadata servers only after the changes before it are durable.
 //! - F8: the first exclusive lease after a dead writer extends the file over what that writer has appended, before it
 //!   serves any operation. What it could not find is reported before the write returns ([`crate::ops::survival`]).

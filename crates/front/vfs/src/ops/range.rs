@@ -87,7 +87,8 @@ async fn allocate_here(core: &Rc<Core>, number: u64, offset: u64, len: u64, mode
     // It reserves nothing, but a range that could not be filled is refused.
     let range = quotas::ByteRange { offset, len: if kind == 0 { len } else { 0 } };
     let _reservation = quotas::admit(core, file, range).await?;
-    core.io.prepare_change(file, None).await?;
+    let new_end = if keeps_size { 0 } else { offset.saturating_add(len) };
+    core.io.prepare_change(file, new_end, None).await?;
     core.handles.get_for_io(number)?;
     if len == 0 {
         return Err(Errno::EINVAL);
@@ -111,7 +112,7 @@ async fn allocate_here(core: &Rc<Core>, number: u64, offset: u64, len: u64, mode
         core.dirty.note_estimate(file);
         file.range_punched(if punches { inside } else { 0 }, core.backend.wall());
     }
-    core.dirty.note_grown(file, if keeps_size { 0 } else { end });
+    core.dirty.note_grown(file, new_end);
     let hides_end = end >= file.size() && !file.attributes.is_size_stored();
     survival::secure(core, &handle, None, hides_end).await
 }
@@ -156,7 +157,7 @@ async fn copy(core: &Rc<Core>, from: CopyEnd, to: CopyEnd, len: u64, caller: Cal
     let available = source.size().saturating_sub(from.offset);
     let range = quotas::ByteRange { offset: to.offset, len: len.min(COPY_MAX).min(available) };
     let _reservation = quotas::admit(core, target, range).await?;
-    core.io.prepare_change(target, Some(caller)).await?;
+    core.io.prepare_change(target, to.offset.saturating_add(len.min(COPY_MAX)), Some(caller)).await?;
     core.handles.get_for_io(from.handle)?;
     core.handles.get_for_io(to.handle)?;
     let fits = |offset: u64| offset.checked_add(len).is_some_and(|end| end <= FILE_SIZE_MAX);

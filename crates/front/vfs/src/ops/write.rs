@@ -98,14 +98,15 @@ fn writeback_handle(core: &Core, number: u64) -> Result<Rc<Handle>, Errno> {
 
 /// Writes under this mount's own lease.
 async fn write_here(core: &Rc<Core>, number: u64, file: &Rc<File>, write: &WriteArgs) -> Result<u32, Errno> {
-    core.io.prepare_change(file, Some(write.caller)).await?;
+    let len = write.data.len() as u64;
+    let end = if write.appends() { u64::MAX } else { write.offset.saturating_add(len) };
+    core.io.prepare_change(file, end, Some(write.caller)).await?;
     let handle = writing_handle(core, number, write)?;
     assert!(file.is_exclusive(), "F3: a write to {} would wait for the lease", file.inode);
     file.writes.check_writable(file.inode);
     let may_be_stale = write.from_cache && handle.writer && file.handles.new_writers() == 0;
     assert!(!may_be_stale, "F5: {} takes pages of a lost lease", file.inode);
 
-    let len = write.data.len() as u64;
     // Only the holder of the exclusive lease knows where EOF is.
     let chooses_offset = write.appends() && !core.context.settings.writeback;
     let offset = if chooses_offset { file.append_offset(len) } else { write.offset };

@@ -51,6 +51,8 @@ pub(crate) struct World {
     pending: RefCell<BTreeSet<SnapshotId>>,
     holder: Cell<Option<ClientId>>,
     pub(crate) mtime_ns: Cell<u64>,
+    /// Files have data past their end, which cannot be recovered.
+    pub(crate) has_remains: Cell<bool>,
     /// The error of the next call.
     pub(crate) refusal: RefCell<Option<MdsError>>,
 }
@@ -222,7 +224,7 @@ impl Volume for Content {
     }
 
     fn has_remains(&self) -> bool {
-        false
+        self.world.has_remains.get()
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {

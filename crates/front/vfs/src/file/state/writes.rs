@@ -1,6 +1,7 @@
 //! The changes of one file's content: those in flight, those behind a truncation, and how many are durable.
 
 use super::lease::Lease;
+use crate::Errno;
 use crate::core::Later;
 use cairn_types::InodeId;
 use std::cell::{Cell, RefCell};
@@ -8,10 +9,12 @@ use std::cell::{Cell, RefCell};
 /// What lies past EOF (F6).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Tail {
-    /// It is zero, or zeroing it has been tried under this lease.
+    /// It is zero, or is being zeroed.
     #[default]
     Settled,
     Stale,
+    /// Zeroing it has failed, so the file must not grow.
+    Unzeroed(Errno),
 }
 
 #[derive(Default)]
@@ -67,9 +70,24 @@ impl Writes {
         self.tail.get() == Tail::Stale
     }
 
-    /// Returns true, once per lease, if the caller has to zero the tail.
+    /// Returns true if the caller has to zero the tail.
     pub fn take_stale_tail(&self) -> bool {
-        self.tail.replace(Tail::Settled) == Tail::Stale
+        let is_stale = self.has_stale_tail();
+        if is_stale {
+            self.tail.set(Tail::Settled);
+        }
+        is_stale
+    }
+
+    pub fn note_unzeroed_tail(&self, errno: Errno) {
+        self.tail.set(Tail::Unzeroed(errno));
+    }
+
+    /// Why the tail could not be zeroed. The next change tries again.
+    pub fn take_tail_failure(&self) -> Option<Errno> {
+        let Tail::Unzeroed(errno) = self.tail.get() else { return None };
+        self.tail.set(Tail::Stale);
+        Some(errno)
     }
 
     pub fn is_idle(&self) -> bool {

@@ -144,6 +144,11 @@ async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences:
     // Another client may have written to the file since the lease was lost.
     let check_lease = || if file.fences.get() == fences { Ok(()) } else { Err(Errno::EIO) };
     check_lease()?;
+    if size > file.size()
+        && let Some(errno) = file.writes.take_tail_failure()
+    {
+        return Err(errno);
+    }
     let is_emptied = size == 0 && file.held(LeaseMode::Exclusive).is_some_and(|volume| volume.is_emptied_by_size());
     if !is_emptied {
         let lost_writes = file.writes.losses();
@@ -165,7 +170,12 @@ async fn truncate(core: &Core, file: &Rc<File>, size: u64, set: SetAttr, fences:
     let allocated = dirty.allocated.map(|bytes| bytes.min(size.next_multiple_of(BLOCK_SIZE_U64)));
     let allocated = allocated.or((size == 0 && core.context.settings.counts_blocks).then_some(0));
     let mtime_ns = set.mtime_ns.or(Some(core.backend.wall_ns()));
-    send(core, file, SetAttr { allocated, mtime_ns, ..set }, &dirty).await
+    let stat = send(core, file, SetAttr { allocated, mtime_ns, ..set }, &dirty).await?;
+    if file.writes.take_tail_failure().is_some() {
+        // The chunks that could not be zeroed may be gone now. The next opener would take what is left for appends.
+        core.io.zero_stale_tail(file).await;
+    }
+    Ok(stat)
 }
 
 /// Sends a change that includes the unreported attributes `dirty`. Call it with the attributes locked.
