@@ -1,5 +1,6 @@
 //! Open files: their leases, I/O, size and times.
 
+pub(crate) mod append_order;
 pub mod attr_updates;
 pub(crate) mod blocks;
 pub(crate) mod change_time;

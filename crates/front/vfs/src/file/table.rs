@@ -40,6 +40,7 @@
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};
 use crate::core::{Core, Later};
+use crate::file::append_order::AppendOrder;
 use crate::file::change_time::ChangeTime;
 use crate::file::state::attributes::Attributes;
 use crate::file::state::handles::Handles;
@@ -108,6 +109,7 @@ pub struct File {
     pub(crate) lease: Lease,
     pub(crate) pages: PageCache,
     pub(crate) writes: Writes,
+    pub(crate) append_order: AppendOrder,
     pub(crate) sharing: Sharing,
     pub(crate) attributes: Attributes,
     pub(crate) protection: Protection,
@@ -137,6 +139,7 @@ impl File {
             lease: Lease::default(),
             pages: PageCache::default(),
             writes: Writes::default(),
+            append_order: AppendOrder::default(),
             sharing: Sharing::default(),
             attributes: Attributes::default(),
             protection: Protection::default(),

@@ -3,6 +3,7 @@
 use crate::backend::Overwrites;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Handle};
+use crate::file::append_order;
 use crate::file::table::File;
 use crate::operation::until;
 use crate::ops::file::WriteArgs;
@@ -32,6 +33,9 @@ pub(super) async fn write(core: &Rc<Core>, number: u64, write: &WriteArgs) -> Re
         // The kernel has this size even if the write fails.
         core.kernel_inodes.extended(file.inode, write.offset.saturating_add(len));
     }
+    // With `writeback`, each piece is written at the offset that the kernel chose.
+    let may_be_reordered = write.appends() && write.flags & libc::O_DIRECT != 0 && !core.context.settings.writeback;
+    let _turn = if may_be_reordered { Some(append_order::take_turn(file, write.offset, len).await) } else { None };
     let offset = if write.appends() { file.coming_end() } else { write.offset };
     let _reservation = quotas::admit(core, file, quotas::ByteRange { offset, len }).await?;
     if write.kill_privileges {

@@ -53,6 +53,8 @@ pub(crate) struct World {
     pub(crate) mtime_ns: Cell<u64>,
     /// Files have data past their end, which cannot be recovered.
     pub(crate) has_remains: Cell<bool>,
+    /// The offset and the first byte of each write.
+    pub(crate) written: RefCell<Vec<(u64, u8)>>,
     /// The error of the next call.
     pub(crate) refusal: RefCell<Option<MdsError>>,
 }
@@ -232,7 +234,10 @@ impl Volume for Content {
             BlockOp::Read { len, .. } => {
                 ("read", BlockReply::Data([Buf::copy_from(&vec![self.inode.0 as u8; len as usize])].into()))
             }
-            BlockOp::Write { .. } => ("write", BlockReply::Done),
+            BlockOp::Write { offset, data, .. } => {
+                self.world.written.borrow_mut().push((offset, data[0]));
+                ("write", BlockReply::Done)
+            }
             BlockOp::Flush => ("flush", BlockReply::Done),
             _ => ("zero", BlockReply::Done),
         };

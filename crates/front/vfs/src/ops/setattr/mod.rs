@@ -85,6 +85,7 @@ pub(super) async fn apply(core: &Rc<Core>, inode: InodeId, set: SetAttr, fences:
             }
         }
         let file = core.files.get_or_insert(inode);
+        file.append_order.note_truncation();
         match truncate(core, &file, size, set.clone(), fences).await {
             Err(FORWARD) => {}
             outcome => return outcome,
