@@ -125,6 +125,11 @@ pub trait Volume {
         false
     }
 
+    /// True while the content is in a pack. No replica then checks the lease for a read.
+    fn is_packed(&self) -> bool {
+        false
+    }
+
     /// True when a truncation to zero needs no discard before it: the file is packed or buffered, and is not moving.
     fn is_emptied_by_size(&self) -> bool {
         false

@@ -13,6 +13,7 @@ use crate::file::handles::HandleTable;
 use crate::file::io::FileIo;
 use crate::file::leases::Leases;
 use crate::file::table::{File, FileTable};
+use crate::kernel::cut_off::{self, CutOff};
 use crate::kernel::interrupts::Waits;
 use crate::kernel::notifier::Notifier;
 use crate::kernel::writeback::KernelInodes;
@@ -148,6 +149,7 @@ pub struct Core {
     pub(crate) directories: Rc<Directories>,
     pub(crate) quotas: Quotas,
     pub(crate) bulk_writers: BulkWriters,
+    pub(crate) cut_off: CutOff,
     // These are last, so that the backend and then the files are dropped after all parts that use them.
     pub(crate) context: Rc<Context>,
     pub files: Rc<FileTable>,
@@ -287,6 +289,7 @@ impl Core {
             directories,
             quotas: Quotas::default(),
             bulk_writers: BulkWriters::default(),
+            cut_off: CutOff::default(),
         }
     }
 
@@ -389,6 +392,7 @@ impl Core {
         self.quotas.expire(|inode| self.files.get(inode).is_some());
         self.blocks.count_in_background(now);
         self.guest_pages.expire();
+        cut_off::tick(self);
         self.waits.interrupt_killed();
         self.io.resume_writes(Ok(()));
         self.leases.expire_opens(now);

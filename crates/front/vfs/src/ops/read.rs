@@ -3,6 +3,7 @@
 use crate::convert::of_inode;
 use crate::core::Core;
 use crate::file::table::File;
+use crate::kernel::cut_off;
 use crate::operation::{Guard, callback, in_task};
 use crate::sharing::message::FileAction;
 use crate::sharing::{FORWARD, forward};
@@ -72,6 +73,7 @@ pub(crate) async fn read_here(core: &Rc<Core>, file: &Rc<File>, offset: u64, len
     if snapshots::is_in_snapshot(file.inode) {
         return callback(|done| snapshots::content::read(core, file, offset, len, done)).await;
     }
+    cut_off::wait_if_packed(core, file).await;
     core.leases.volume(file, LeaseMode::Shared).await.map_err(of_inode)?;
     let len = u64::from(len).min(file.size().saturating_sub(offset)) as u32;
     if len == 0 {

@@ -2,7 +2,7 @@
 
 use super::{Place, number_of};
 use crate::backend::{Backend, CallDone, CloseDone, LayersDone, OpenDone, Volume};
-use crate::core::{Core, Done, Settings};
+use crate::core::{Core, Done, Notice, Settings};
 use crate::file::concat::join;
 use crate::kernel::interrupts::Caller;
 use crate::log::Log;
@@ -39,7 +39,7 @@ type Outcome = Rc<Cell<Option<Result<(), Errno>>>>;
 pub(crate) struct World {
     pub(crate) steps: RefCell<Vec<Step>>,
     /// Steps of this name do not end until they are let go.
-    pub(crate) held: Cell<Step>,
+    held: Cell<Step>,
     parked: RefCell<Vec<CloseDone>>,
     /// The next step of this name fails.
     pub(crate) failing: Cell<Step>,
@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) has_remains: Cell<bool>,
     /// The offset and the first byte of each write.
     pub(crate) written: RefCell<Vec<(u64, u8)>>,
+    pub(crate) is_cut_off: Cell<bool>,
+    pub(crate) is_packed: Cell<bool>,
     /// The error of the next call.
     pub(crate) refusal: RefCell<Option<MdsError>>,
 }
@@ -74,7 +76,7 @@ impl World {
         }
     }
 
-    pub(crate) fn let_go(&self) {
+    fn let_go(&self) {
         self.held.set("");
         for end in self.parked.take() {
             end();
@@ -94,7 +96,7 @@ impl World {
     }
 
     /// Exactly these steps begin next.
-    pub(crate) async fn expect(&self, wanted: &[Step]) {
+    async fn expect(&self, wanted: &[Step]) {
         let begun = async {
             while self.steps.borrow().len() < wanted.len() {
                 sleep(Duration::from_millis(1)).await;
@@ -170,6 +172,10 @@ impl Backend for Fake {
         }
     }
 
+    fn is_served(&self) -> bool {
+        !self.0.is_cut_off.get()
+    }
+
     fn session(&self) -> Option<ClientId> {
         Some(ClientId(1))
     }
@@ -229,6 +235,10 @@ impl Volume for Content {
         self.world.has_remains.get()
     }
 
+    fn is_packed(&self) -> bool {
+        self.world.is_packed.get()
+    }
+
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let (step, reply) = match op {
             BlockOp::Read { len, .. } => {
@@ -263,9 +273,15 @@ fn mount() -> (Rc<World>, Rc<Core>) {
 }
 
 pub(crate) fn mount_with(settings: Settings) -> (Rc<World>, Rc<Core>) {
+    let (world, core, _) = mount_with_kernel(settings);
+    (world, core)
+}
+
+pub(crate) fn mount_with_kernel(settings: Settings) -> (Rc<World>, Rc<Core>, std::sync::mpsc::Receiver<Notice>) {
     let world = Rc::new(World::default());
     let backend = Rc::new(Fake(Rc::clone(&world)));
-    (world, Core::new(backend, Log::silent(), settings, std::sync::mpsc::channel().0))
+    let (sender, notices) = std::sync::mpsc::channel();
+    (world, Core::new(backend, Log::silent(), settings, sender), notices)
 }
 
 pub(crate) fn run(test: impl Future<Output = ()>) {

@@ -160,7 +160,7 @@ impl Volume for SmallFile {
     fn expect_overwrites(&self, when: Overwrites) -> bool {
         let content = &self.0;
         let options = &self.0.shared.options;
-        let is_packed = matches!(*content.form.borrow(), Form::Packed { .. });
+        let is_packed = self.is_packed();
         let is_due = match when {
             _ if options.async_metadata || options.is_stateless => false,
             Overwrites::AfterSync => true,
@@ -179,6 +179,10 @@ impl Volume for SmallFile {
 
     fn is_buffered(&self) -> bool {
         matches!(&*self.0.form.borrow(), Form::Buffered(buffer) if !buffer.is_empty())
+    }
+
+    fn is_packed(&self) -> bool {
+        matches!(*self.0.form.borrow(), Form::Packed { .. })
     }
 
     fn is_emptied_by_size(&self) -> bool {
