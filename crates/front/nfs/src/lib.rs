@@ -17,6 +17,7 @@ mod fence;
 pub mod fuzzing;
 mod link;
 mod location;
+mod lock_manager;
 mod mount;
 mod portmap;
 mod procedures;

@@ -1,5 +1,6 @@
 //! The port mapper, for clients that cannot be told a port: RFC 1833, section 3.
 
+use crate::lock_manager;
 use crate::rpc::{self, Call, Failure, Outcome};
 use std::net::SocketAddr;
 use tokio::net::UdpSocket;
@@ -8,8 +9,12 @@ pub(crate) const PROGRAM: u32 = 100_000;
 /// The port at which clients look for the port mapper.
 pub const PORT: u16 = 111;
 /// Programs and their versions.
-const SERVED: [(u32, u32); 3] =
-    [(nfs3_types::nfs3::PROGRAM, 3), (nfs3_types::mount::PROGRAM, 3), (nfs3_types::nfs3::PROGRAM, 4)];
+const SERVED: [(u32, u32); 4] = [
+    (nfs3_types::nfs3::PROGRAM, 3),
+    (nfs3_types::mount::PROGRAM, 3),
+    (nfs3_types::nfs3::PROGRAM, 4),
+    (lock_manager::PROGRAM, lock_manager::VERSION),
+];
 const PMAP_VERS: u32 = 2;
 const IPPROTO_TCP: u32 = 6;
 const PMAPPROC_NULL: u32 = 0;
@@ -17,7 +22,7 @@ const PMAPPROC_GETPORT: u32 = 3;
 const PMAPPROC_DUMP: u32 = 4;
 const DATAGRAM_SIZE_MAX: usize = 1024;
 
-/// Answers a call. NFS and MOUNT are at `port`.
+/// Answers a call. All programs are at `port`.
 pub(crate) fn run(mut call: Call<'_>, port: u16) -> Outcome {
     match (call.version, call.procedure) {
         (PMAP_VERS, PMAPPROC_NULL) => Ok(Vec::new()),

@@ -6,7 +6,7 @@ use crate::fence::Fence;
 use crate::link::{Endpoint, Peer};
 use crate::replay::Replies;
 use crate::rpc::{self, Call, Failure, Outcome};
-use crate::{connection, location, mount, portmap, procedures, v4};
+use crate::{connection, location, lock_manager, mount, portmap, procedures, v4};
 use cairn_env_real::runtime;
 use cairn_listen::LocalUsers;
 use cairn_service::{Backoff, Duty, Error, Handle, Subscription};
@@ -18,7 +18,7 @@ use cairn_vfs::log::Log;
 use cairn_wire::mds::MdsError;
 use futures::future::LocalBoxFuture;
 use nfs3_types::nfs3::{self, nfsstat3, writeverf3};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -50,6 +50,7 @@ pub(crate) struct State {
     boot: u64,
     /// The port that the port mapper names.
     port: u16,
+    has_refused_locks: Cell<bool>,
 }
 
 impl State {
@@ -69,6 +70,7 @@ impl State {
             replies: Replies::default(),
             boot,
             port,
+            has_refused_locks: Cell::new(false),
         }
     }
 
@@ -163,6 +165,12 @@ impl State {
             (nfs3::PROGRAM, 4, _) => Err(Failure::Procedure),
             (nfs3::PROGRAM, ..) => Err(Failure::Version(3, 4)),
             (nfs3_types::mount::PROGRAM, ..) => Err(Failure::Version(3, 3)),
+            (lock_manager::PROGRAM, lock_manager::VERSION, _) => {
+                if self.admits(client) && !self.has_refused_locks.replace(true) {
+                    tracing::warn!("{client} asks for locks, which NFS version 3 does not have; mount with `vers=4`");
+                }
+                lock_manager::run(call)
+            }
             (portmap::PROGRAM, ..) => portmap::run(call, self.port),
             _ => Err(Failure::Program),
         }
