@@ -271,6 +271,7 @@ impl Server {
     /// Reports the sizes of all files and releases their leases, as far as the cluster answers in time.
     pub async fn stop(self) {
         self.state.fence.raise();
+        self.state.v4.kept.release_all();
         let (done, closed) = oneshot::channel();
         self.state.files.close_all(Box::new(move |_| _ = done.send(())));
         if runtime::timeout(STOP_MAX, closed).await.is_ok() {

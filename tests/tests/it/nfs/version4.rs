@@ -88,6 +88,22 @@ fn files_and_exports_are_those_of_version_3_and_other_dialects_are_refused() {
     nfs.run(|it| it.close(&file)).expect("close");
     assert_eq!(nfs.run(|it| it.read(&file, 0, 4)), Err(Status(status::BAD_STATEID)));
 
+    for (is_local, size) in [(true, 10), (true, 1 << 17), (false, 10), (false, 1 << 17)] {
+        let path = local.with_file_name("removed");
+        fs::write(&path, vec![7; size]).expect("write on the mount");
+        let removed = nfs.run(|it| it.open(&root, "removed", Open::READ)).expect("open");
+        let read = || nfs.run(|it| it.read(&removed, 0, 4));
+        assert_eq!(read(), Ok((vec![7; 4], false)));
+        if is_local {
+            fs::remove_file(&path).expect("remove on the mount");
+        } else {
+            nfs.run(|it| it.remove(&root, "removed")).expect("remove");
+        }
+        assert_eq!(read(), Ok((vec![7; 4], false)), "an open file of {size} bytes outlives its name");
+        nfs.run(|it| it.close(&removed)).expect("close");
+        assert_eq!(nfs.run(|it| it.getattr(&removed.handle)).err(), Some(Status(status::STALE)));
+    }
+
     let (mut old, old_root) = site.mount(0, &[]);
     old.mkdir(&old_root, "tmp", 0o1777).expect("mkdir");
     let tmp = nfs.run(|it| it.lookup(&root, "tmp")).expect("lookup");

@@ -37,6 +37,8 @@ pub(crate) struct Session<'a> {
     pub user: User,
     /// The caller has opened the file for this use, so its present mode does not matter.
     pub has_opened: bool,
+    /// A removed file stays usable while a client has it open. Version 3 has no opens.
+    pub sees_kept_files: bool,
     /// [`crate::fence::Fence::count`] when the call began.
     pub fences: u64,
 }
@@ -128,13 +130,22 @@ async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, cal
 impl<'a> Session<'a> {
     pub fn new(state: &'a State, export: Rc<ExportRecord>, user: &User) -> Self {
         let user = if export.root_squash { user.squashed() } else { user.clone() };
-        Self { state, files: &state.files, export, user, has_opened: false, fences: state.fence.count() }
+        Self {
+            state,
+            files: &state.files,
+            export,
+            user,
+            has_opened: false,
+            sees_kept_files: false,
+            fences: state.fence.count(),
+        }
     }
 
-    /// The attributes of an inode that still has a name.
+    /// The attributes of an inode that still has a name, or is kept without one.
     pub async fn attr(&self, inode: InodeId) -> Outcome<Attr> {
         let attr = completion(|done| self.files.getattr(inode, done)).await?.attr;
-        if attr.nlink == 0 { Err(nfsstat3::NFS3ERR_STALE.into()) } else { Ok(attr) }
+        let exists = attr.nlink > 0 || (self.sees_kept_files && self.state.v4.kept.contains(inode));
+        if exists { Ok(attr) } else { Err(nfsstat3::NFS3ERR_STALE.into()) }
     }
 
     /// The file logic, for a change that follows at once. It fails if a successor may have served this call since.

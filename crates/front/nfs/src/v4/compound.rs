@@ -198,6 +198,7 @@ impl<'a> Compound<'a> {
         let Node::Real(export, inode) = node else { return None };
         let mut session = Session::new(self.server, Rc::clone(export), &self.user);
         session.fences = self.fences;
+        session.sees_kept_files = true;
         Some((session, *inode))
     }
 
@@ -211,8 +212,9 @@ impl<'a> Compound<'a> {
     pub async fn attr_of(&self, node: &Node) -> Outcome<Attr> {
         match node {
             Node::Pseudo(path) => Ok(self.namespace().pseudo_attr(path)),
-            Node::Real(export, inode) => {
-                Ok(Session::new(self.server, Rc::clone(export), &self.user).attr(*inode).await?)
+            Node::Real(..) => {
+                let (session, inode) = self.enter(node).expect("it is in an export");
+                Ok(session.attr(inode).await?)
             }
         }
     }

@@ -11,6 +11,7 @@
 mod attributes;
 mod callback;
 mod compound;
+mod kept_files;
 mod ledger;
 mod namespace;
 mod opcode;
@@ -38,6 +39,7 @@ pub(crate) struct Service {
     ledger: ledger::Ledger,
     callbacks: RefCell<callback::Callbacks>,
     paths: RefCell<paths::Paths>,
+    pub kept: kept_files::KeptFiles,
 }
 
 impl Service {
@@ -45,7 +47,8 @@ impl Service {
     pub fn new(files: &Rc<Core>, fence: &Rc<Fence>, store: Option<Store>) -> Self {
         let registry = Rc::default();
         let ledger = ledger::Ledger::new(files, fence, store, &registry);
-        Self { registry, ledger, callbacks: RefCell::default(), paths: RefCell::default() }
+        let kept = kept_files::KeptFiles::new(files);
+        Self { registry, ledger, callbacks: RefCell::default(), paths: RefCell::default(), kept }
     }
 
     pub fn callback_answered(&self, peer: &Peer, record: &[u8]) {

@@ -83,6 +83,7 @@ impl Role {
                 registry.renew_all();
             }
             service.callbacks.borrow_mut().tick(|session| registry.has_session(session));
+            service.kept.tick(&registry.files);
             self.has_work.notify_one();
         }
     }

@@ -336,4 +336,16 @@ impl Core {
     pub fn add_handle(&self, file: &File, writer: bool) {
         self.leases.add_handle(file, writer);
     }
+
+    /// Undoes [`Core::add_handle`].
+    pub fn drop_handle(&self, file: &Rc<File>, writer: bool) {
+        self.leases.drop_handle(file, writer);
+    }
+
+    /// Makes an open file survive its removal by another host. One with a lease is pinned when that is recalled.
+    pub fn pin_unless_leased(&self, file: &Rc<File>) {
+        if !file.is_held() {
+            self.leases.queue_pin(file);
+        }
+    }
 }

@@ -118,6 +118,8 @@ pub(super) async fn open(call: &mut Compound<'_>) -> Outcome {
         _ => require(create.is_none() || is_reclaim, Status::INVAL).map(|()| Default::default())?,
     };
     let (session, file) = call.object(Status::ISDIR).await?;
+    // The client has cached the name of a removed file, and must look it up again.
+    require(file.nlink > 0 || is_reclaim, Status::STALE)?;
     // This makes Linux look a pipe or a device up, and open it itself.
     require_regular(&file).map_err(|status| if status == Status::WRONG_TYPE { Status::SYMLINK } else { status })?;
     let truncates = created.is_none() && !is_reclaim && create.is_some_and(|how| how.wanted.size == Some(0));
@@ -230,6 +232,7 @@ async fn grant(
     }
     let opener = Opener { owner, uid: session.user.uid, export: Route::new(session.export.id, call.peer.address) };
     let opened = call.registry().files.open(holder, inode, opener, share)?;
+    call.service.kept.keep(inode);
     let rest = async {
         call.service.ledger.save_file(inode, holder.key).await?;
         // Each server stores before it looks, so at least one of two sees the other.
@@ -246,6 +249,7 @@ async fn grant(
     let outcome: Outcome<StateId> = rest.await;
     if outcome.is_err() {
         call.registry().files.undo_open(holder, opened);
+        call.service.kept.release_if_closed(inode, &call.registry().files);
         locks::publish_release(call, inode).await?;
     }
     outcome
@@ -265,6 +269,7 @@ pub(super) async fn close(call: &mut Compound<'_>) -> Outcome {
     let id = call.state_id()?;
     let inode = call.inode()?;
     call.registry().files.close(call.holder()?, inode, id)?;
+    call.service.kept.release_if_closed(inode, &call.registry().files);
     call.return_state_id(StateId::INVALID);
     locks::publish_release(call, inode).await
 }

@@ -188,6 +188,10 @@ impl Files {
         self.files.get(&inode).map(|file| file.holdings(key, &file.table)).unwrap_or_default()
     }
 
+    pub fn is_open(&self, inode: InodeId) -> bool {
+        self.files.get(&inode).is_some_and(|file| !file.states.is_empty())
+    }
+
     pub fn set_path(&mut self, inode: InodeId, path: String) {
         if let Some(file) = self.files.get_mut(&inode) {
             file.path = Some(path);

@@ -59,6 +59,12 @@ impl Leases {
         self.send_queued_pins();
     }
 
+    /// Pins an open file in the background.
+    pub fn queue_pin(self: &Rc<Self>, file: &Rc<File>) {
+        self.pin_queue.borrow_mut().push_back(Rc::clone(file));
+        self.send_queued_pins();
+    }
+
     /// Sends queued pins, up to the limit. Each reply lets another one start.
     fn send_queued_pins(self: &Rc<Self>) {
         // A reply may arrive synchronously. The loop below then continues, instead of recursing for each file.
