@@ -33,11 +33,12 @@ impl CutOff {
 /// Call it once a second.
 pub(crate) fn tick(core: &Core) {
     let cut_off = &core.cut_off;
+    // A revoked mount is never served again, so its readers must notice that their leases are gone.
+    for then in cut_off.readers.take() {
+        then();
+    }
     if core.backend.is_served() {
         cut_off.unserved_ticks.set(0);
-        for then in cut_off.readers.take() {
-            then();
-        }
         return;
     }
     cut_off.unserved_ticks.update(|ticks| ticks.saturating_add(1));
@@ -56,8 +57,8 @@ pub(crate) fn tick(core: &Core) {
 
 /// Delays a read that the mount would answer from its own memory.
 pub(crate) async fn wait_if_packed(core: &Core, file: &File) {
-    let is_cut_off = core.cut_off.may_have_lost_leases() && !core.backend.is_served();
-    if is_cut_off && file.lease.volume().is_some_and(|volume| volume.is_packed()) {
+    let is_cut_off = || core.cut_off.may_have_lost_leases() && !core.backend.is_served();
+    while is_cut_off() && file.lease.volume().is_some_and(|volume| volume.is_packed()) {
         until(|then| core.cut_off.readers.borrow_mut().push(then)).await;
     }
 }
@@ -94,6 +95,15 @@ mod tests {
             world.is_cut_off.set(false);
             tick(&core);
             assert_eq!(packed.get(), Some(Ok(())));
+
+            world.is_cut_off.set(true);
+            (0..=UNSERVED_TICKS_MAX).for_each(|_| tick(&core));
+            let revoked = read();
+            assert_eq!(revoked.get(), None);
+            let file = core.file(FILE);
+            core.leases.on_lost(&file, &file.lease.volume().unwrap());
+            tick(&core);
+            assert!(core.cut_off.readers.borrow().is_empty(), "a read does not outwait its lease");
         });
     }
 }
