@@ -68,7 +68,7 @@ impl Bridge {
                 }
                 switched.map_err(|_| unavailable("the switch took too long, and was given up"))??;
                 tracked = sender.tracked;
-                // The scheduler starts the wait for the rest anew, and then does not count it as a transfer.
+                // The scheduler restarts the wait for the rest, and then does not count it as a transfer.
                 if tracked.handover.as_ref().is_some_and(|handover| handover.rest.is_some()) {
                     return self.confirm(&peer, std::slice::from_mut(&mut tracked)).await;
                 }

@@ -9,7 +9,7 @@ use cairn_wire::mds::layers::LayerInfo;
 use futures::future::LocalBoxFuture;
 use std::rc::Rc;
 
-/// A source that takes longer for one request is opened anew.
+/// A source that takes longer for one request is reopened.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) struct Content {

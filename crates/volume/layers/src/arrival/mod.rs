@@ -33,7 +33,7 @@ pub trait Source {
     /// The ranges within 2 GiB that hold data, or zeros, ascending. What is not listed is as in the layer's parent.
     fn extents(&self, bytes: Range<u64>) -> LocalBoxFuture<'_, Result<Vec<Extent>, Error>>;
     /// The whole content of at most 1 MiB. After any error but [`cairn_env::block::BlockError::Damaged`], the source is
-    /// opened anew.
+    /// reopened.
     fn read(&self, bytes: Range<u64>) -> LocalBoxFuture<'_, Result<Buf, Error>>;
 }
 
