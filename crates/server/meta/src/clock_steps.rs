@@ -6,7 +6,7 @@ use crate::since;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::tx::Tx;
-use cairn_types::{Duration, Instant, Timestamp};
+use cairn_types::{Duration, Instant, Level, Timestamp};
 use cairn_wire::mds::clocks::{ClockStep, HOLD_MAX, STEP_MAX, TOLERANCE, offset_seconds};
 use cairn_wire::mds::services::Change;
 use cairn_wire::mds::{MdsReply, Severity};
@@ -31,11 +31,12 @@ impl ClockAnchor {
         offset_seconds(wall.as_nanos(), expected.as_nanos())
     }
 
-    fn step(&self, wall: Timestamp, clock: Instant) -> Option<ClockStep> {
+    fn step(&self, wall: Timestamp, clock: Instant, level: Level) -> Option<ClockStep> {
         let seconds = self.offset_seconds(wall, clock);
         let held_for = self.stepped_ns.map_or(Duration::ZERO, |since| clock.saturating_since(since));
-        let step = ClockStep { seconds, hold_seconds: HOLD_MAX.saturating_sub(held_for).as_secs() };
-        (seconds.unsigned_abs() > STEP_MAX.as_secs()).then_some(step)
+        let hold_seconds =
+            if level >= since::CONFIRMED_STEPS { u64::MAX } else { HOLD_MAX.saturating_sub(held_for).as_secs() };
+        (seconds.unsigned_abs() > STEP_MAX.as_secs()).then_some(ClockStep { seconds, hold_seconds })
     }
 }
 
@@ -61,13 +62,14 @@ pub(crate) fn tick(tx: &mut Tx) {
     let Some(anchor) = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]) else { return accept_present_time(tx) };
     let wall = tx.globals.wall_ns;
     let clock = tx.globals.clock_ns;
-    match (anchor.step(wall, clock), anchor.stepped_ns) {
+    match (anchor.step(wall, clock, tx.level()), anchor.stepped_ns) {
         (Some(step), None) => {
             store(tx, ClockAnchor { stepped_ns: Some(clock), ..anchor });
             let direction = if step.seconds > 0 { "forward" } else { "back" };
+            let limit = if tx.level() >= since::CONFIRMED_STEPS { "" } else { "for 7 days, or " };
             let text = format!(
                 "the time has stepped {direction} by {} hours, or the cluster was down for so long; nothing expires \
-                 for 7 days, or until `cairn clock confirm`",
+                 {limit}until `cairn clock confirm`",
                 step.seconds.unsigned_abs() / 3600
             );
             tx.event(Severity::Warning, "MDS-1070", text);
@@ -87,7 +89,7 @@ pub(crate) fn tick(tx: &mut Tx) {
 /// An operator confirms that the stepped time is right, so expiry resumes.
 pub(crate) fn confirm(tx: &mut Tx) -> Answer {
     let anchor = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]);
-    if anchor.is_some_and(|anchor| anchor.step(tx.globals.wall_ns, tx.globals.clock_ns).is_some()) {
+    if anchor.is_some_and(|anchor| anchor.step(tx.globals.wall_ns, tx.globals.clock_ns, tx.level()).is_some()) {
         end_hold(tx, "an operator has confirmed the time");
     }
     Ok(MdsReply::Done)
@@ -96,7 +98,7 @@ pub(crate) fn confirm(tx: &mut Tx) -> Answer {
 impl Meta {
     /// The clock step for which expiry is suspended, if the time is `wall`.
     pub fn clock_step(&self, wall: Timestamp) -> Option<ClockStep> {
-        self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall, self.tx.globals.clock_ns)
+        self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall, self.tx.globals.clock_ns, self.tx.level())
     }
 }
 
@@ -123,13 +125,19 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_measured_against_the_running_time_and_its_hold_runs_out() {
+    fn a_step_is_measured_against_the_running_time() {
         let anchor = ClockAnchor { wall_ns: date(100), clock_ns: uptime(0), stepped_ns: None };
-        assert_eq!(anchor.step(date(130), uptime(30)), None);
-        assert_eq!(anchor.step(date(130), uptime(1)).map(|step| step.seconds), Some(29 * 86_400));
-        assert_eq!(anchor.step(date(90), uptime(0)).map(|step| step.seconds), Some(-10 * 86_400));
-        let held = ClockAnchor { stepped_ns: Some(uptime(0)), ..anchor };
-        let hold_seconds = |days: u64| held.step(date(200 + days), uptime(days)).map(|step| step.hold_seconds);
-        assert_eq!([1, 7].map(hold_seconds), [Some(6 * 86_400), Some(0)]);
+        let seconds = |day, days| anchor.step(date(day), uptime(days), Level::CURRENT).map(|step| step.seconds);
+        assert_eq!(seconds(130, 30), None);
+        assert_eq!(seconds(130, 1), Some(29 * 86_400));
+        assert_eq!(seconds(90, 0), Some(-10 * 86_400));
+    }
+
+    #[test]
+    fn a_hold_runs_out_only_below_level_7() {
+        let held = ClockAnchor { wall_ns: date(100), clock_ns: uptime(0), stepped_ns: Some(uptime(0)) };
+        let hold_seconds = |days, level| held.step(date(200 + days), uptime(days), level).unwrap().hold_seconds;
+        assert_eq!([1, 7].map(|days| hold_seconds(days, Level(6))), [6 * 86_400, 0]);
+        assert_eq!([7, 4000].map(|days| hold_seconds(days, Level(7))), [u64::MAX; 2]);
     }
 }

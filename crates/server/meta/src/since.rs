@@ -73,6 +73,8 @@ pub const CLAIMS: Level = Level(7);
 pub const INHERITED_TAILS: Level = Level(7);
 /// A directory with snapshots may be below another.
 pub const NESTED_ROOTS: Level = Level(7);
+/// The hold after a step of the clocks does not end by itself.
+pub const CONFIRMED_STEPS: Level = Level(7);
 /// The first epoch of a block volume tells its kind.
 pub const KINDS_IN_EPOCHS: Level = Level(7);
 /// A limited host says which snapshots it reads.

@@ -52,7 +52,7 @@ fn describe(status: ClockStatus) -> ClockReport {
         agreed_ns: status.agreed_ns,
         has_stepped: status.step.is_some(),
         step_seconds: status.step.map(|step| step.seconds),
-        hold_seconds: status.step.map(|step| step.hold_seconds),
+        hold_seconds: status.step.map(|step| step.hold_seconds).filter(|seconds| *seconds != u64::MAX),
         hold: hold.map(|hold| hold.to_string()),
         wrong: wrong.collect(),
     }

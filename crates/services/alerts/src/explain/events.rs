@@ -92,7 +92,7 @@ static EVENTS: &[Entry] = &[
         &[("cairn metadata backup FILE", "Save the metadata as a precaution"),
           ("cairn event list -n 1000 -o json", "Collect the events for a bug report")]),
     ("MDS-1070", Warning, "All clocks have stepped by more than a day, or the cluster was switched off for so long.",
-        "Nothing expires or is unlocked for 7 days, or until the time is confirmed.",
+        "Nothing expires or is unlocked until the time is confirmed or corrected.",
         &[("cairn clock show", "Compare the agreed time with the true date"),
           ("cairn clock confirm", "If it is right, let expiry go on")]),
     ("MDS-1071", Ok, "The hold after a step of the clocks has ended.",

@@ -147,8 +147,8 @@ pub(super) fn stepped_clocks(view: &View) -> Vec<Condition> {
         "The clocks have stepped together and are {}, or the cluster was switched off for so long.",
         describe_offset(seconds)
     );
-    let effect = "For 7 days nothing expires or is unlocked: not the trash, snapshots, backups or object versions. They \
-                  keep their space.";
+    let effect = "Until you confirm or correct the time, nothing expires or is unlocked: not the trash, snapshots, \
+                  backups or object versions. They keep their space.";
     let finding = Finding::new(Warning, cause, effect)
         .run("cairn clock show", "Compare the agreed time with the true date")
         .run("cairn clock confirm", "If it is right, let expiry go on");
