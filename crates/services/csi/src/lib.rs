@@ -21,7 +21,7 @@ mod publication;
 mod rpc;
 
 pub use error::{Error, Result};
-pub use mount_fence::service_purpose;
+pub use mount_fence::{mount_guard, service_purpose};
 pub use probe::probe;
 pub use publication::release;
 pub use rpc::{Identity, listen};

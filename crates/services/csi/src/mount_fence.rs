@@ -1,12 +1,14 @@
 //! Revokes the mounts that nodes still have of a file volume that is taken from them.
 //!
 //! A mount is a process of its own, which outlives its node's device service and enters no session in the publication.
+//! One that is cut off has no session to revoke, so it checks the publication before it uses a new one.
 
 use crate::{Result, names, presence};
 use cairn_admin::projects::LIMITED_PURPOSE;
 use cairn_admin::{clients, cluster};
-use cairn_records::csi::Publication;
-use cairn_service::Store;
+use cairn_client::SessionGuard;
+use cairn_records::csi::{Publication, key};
+use cairn_service::{Store, table};
 use cairn_types::ClientId;
 use cairn_wire::mds::SessionInfo;
 use std::path::Path;
@@ -17,6 +19,20 @@ const CLOSE_POLLS_MAX: u32 = 20;
 const CLOSE_POLL_PERIOD: Duration = Duration::from_millis(250);
 
 const SERVICE_PURPOSE: &str = "csi devices ";
+
+/// The environment in which the device service tells a mount its publication.
+pub(crate) const NODE_VARIABLE: &str = "CAIRN_CSI_MOUNT_NODE";
+pub(crate) const VOLUME_VARIABLE: &str = "CAIRN_CSI_MOUNT_VOLUME";
+
+/// The guard of this process, if it is the mount of a file volume.
+pub fn mount_guard() -> Option<SessionGuard> {
+    let node = std::env::var(NODE_VARIABLE).ok()?;
+    let volume = std::env::var(VOLUME_VARIABLE).ok()?;
+    Some(SessionGuard::new(key(&volume), move |entry| {
+        let Ok((_, publication)) = table::decode::<Publication>(entry) else { return false };
+        publication.nodes.get(&node).is_some_and(|grant| !grant.fencing)
+    }))
+}
 
 /// The purpose of the session of a device service. It tells the controller where the node's mounts are.
 pub fn service_purpose(state_dir: &Path) -> String {

@@ -69,6 +69,9 @@ pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str,
         // A session that is not found has ended, but its node may only hang.
         if if_found(cairn_admin::clients::revoke(client, session, || ()).await)?.is_some() {
             tracing::warn!("node {name} still had volume {volume} open, so its session {session} was revoked");
+            if grant.access.multi_writer {
+                cairn_admin::clients::await_forwarders().await;
+            }
         } else if !grant.access.read_only && names::directory(volume).is_none() {
             if_found(raise_epoch(client, volume).await)?;
         }

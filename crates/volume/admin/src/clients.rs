@@ -86,8 +86,7 @@ pub async fn revoke_writers(session: &LocalClient, writers: &[ClientId]) -> Resu
             Err(error) => return Err(error.into()),
         }
     }
-    // A forwarder that does not hear of it goes on until its last renewal is out of date.
-    tokio::time::sleep(LEASE_TERM + TRANSIT_MAX).await;
+    await_forwarders().await;
     for &client in writers {
         if let Err(error) = revoke(session, client, || ()).await
             && !error.is_not_found()
@@ -96,6 +95,11 @@ pub async fn revoke_writers(session: &LocalClient, writers: &[ClientId]) -> Resu
         }
     }
     Ok(())
+}
+
+/// A revoked forwarder that does not hear of it goes on until its last renewal is out of date.
+pub async fn await_forwarders() {
+    tokio::time::sleep(LEASE_TERM + TRANSIT_MAX).await;
 }
 
 async fn unreachable_servers(session: &LocalClient) -> Result<Vec<CsId>> {

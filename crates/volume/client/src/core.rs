@@ -405,6 +405,13 @@ impl ClientCore {
         self.session.binds_changes = true;
     }
 
+    /// From now on, a session changes nothing until `guard` has admitted it. One that it refuses counts as revoked.
+    pub fn guard_sessions(&mut self, now: Now, guard: crate::SessionGuard, out: &mut Effects) {
+        let (mut ctx, _) = self.ctx(now, out);
+        ctx.session.set_guard(&mut ctx.io, guard);
+        self.settle(now, out);
+    }
+
     /// Calls the metadata servers. Retried, taking effect once, until it is answered or the deadline has passed.
     pub fn call(&mut self, now: Now, request: MdsRequest, done: CallDone, out: &mut Effects) {
         self.call_until(now, request, Some(now.mono + CALL_DEADLINE), done, out);
@@ -681,6 +688,10 @@ impl ClientCore {
             Waiter::AtLevel(call) => {
                 let (mut ctx, _) = self.ctx(now, out);
                 ctx.session.on_level(&mut ctx.io, *call, result);
+            }
+            Waiter::Guard(client) => {
+                let (mut ctx, _) = self.ctx(now, out);
+                ctx.session.on_guard(&mut ctx.io, client, result);
             }
             Waiter::Nobody | Waiter::Open | Waiter::Renew => {}
         }

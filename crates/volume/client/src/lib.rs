@@ -47,5 +47,5 @@ pub use core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 pub use frozen::{FrozenDone, FrozenRead, FrozenReply};
 pub use handle::Client;
 pub use locality::ReplicaReads;
-pub use session::{CallDone, SessionState};
+pub use session::{CallDone, SessionGuard, SessionState};
 pub use shell::{LocalClient, LocalVolume};

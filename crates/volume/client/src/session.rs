@@ -7,10 +7,12 @@
 //!
 //! [`Session::renewed_at`] is when the last answered renewal was *sent*. The lease lasts at least one term from then.
 
+mod guard;
 mod hand_over;
 mod link_watch;
 mod slow_dials;
 
+pub use guard::SessionGuard;
 pub use hand_over::SessionState;
 
 use crate::config::{CALLS_MAX, CoreConfig, DRIFT_SHARE, RENEW_EVERY, SILENCE_MAX};
@@ -79,6 +81,8 @@ pub(crate) enum Waiter {
     Nobody,
     /// A query of the cluster's level, with the call that depends on it.
     AtLevel(Box<Deferred>),
+    /// The record of the guard was read for this session.
+    Guard(ClientId),
     /// The call that opens the session.
     Open,
     /// The call that renews the session.
@@ -191,6 +195,7 @@ pub(crate) struct Session {
     pub(crate) refused: Option<MdsError>,
     /// Unsent changes fail when their session ends; see [`crate::ClientCore::bind_changes_to_session`].
     pub(crate) binds_changes: bool,
+    guard: Option<SessionGuard>,
 }
 
 impl Session {
@@ -245,6 +250,7 @@ impl Session {
             has_timed_out: false,
             refused: None,
             binds_changes: false,
+            guard: None,
         }
     }
 
@@ -278,9 +284,10 @@ impl Session {
         planted!("holder_trusts_its_clock_too_long") || self.is_within(LEASE_TERM.min(self.term), now)
     }
 
-    /// True when the last answered renewal was sent less than a term ago, however the clocks drift.
+    /// True when the last answered renewal was sent less than a term ago, however the clocks drift. A session
+    /// counts only once its guard has admitted it.
     fn is_within(&self, term: Duration, now: Instant) -> bool {
-        self.renewed_at.is_some_and(|at| now.saturating_since(at) < term - term / DRIFT_SHARE)
+        self.is_admitted() && self.renewed_at.is_some_and(|at| now.saturating_since(at) < term - term / DRIFT_SHARE)
     }
 
     /// Connects and opens the session.
@@ -472,6 +479,7 @@ impl Session {
                 self.next_renew = io.now + RENEW_EVERY;
                 self.enqueue(io, MdsRequest::SessionRenew, Waiter::Renew, None);
             }
+            self.ask_guard(io);
             self.send_ready(io, link);
         }
         self.arm(io);

@@ -496,6 +496,11 @@ impl LocalClient {
         self.0.reactor.with(|core, _, _| core.take_doubt(volume))
     }
 
+    /// See [`ClientCore::guard_sessions`].
+    pub fn guard_sessions(&self, guard: crate::SessionGuard) {
+        self.0.reactor.with(|core, now, out| core.guard_sessions(now, guard, out));
+    }
+
     /// Makes unsent changes fail when their session ends; see [`ClientCore::bind_changes_to_session`].
     pub fn bind_changes_to_session(&self) {
         self.0.reactor.peek_mut(ClientCore::bind_changes_to_session);

@@ -32,6 +32,16 @@ impl Worker {
         ["devices", "node"].map(|role| Plugin::start_on(name, keys::command(cluster, name), &[role], dir))
     }
 
+    /// The only child of the device service that is a mount.
+    fn mount_process(&self) -> u32 {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.devices.daemon.child.id())).expect("list threads");
+        let lists = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+        let children: String = lists.collect();
+        let is_mount =
+            |pid: &&str| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("--subdir="));
+        children.split_whitespace().find(is_mount).expect("a mount").parse().expect("a process id")
+    }
+
     fn quota(&self) -> (i64, i64) {
         let usage = self.pod.stats(&self.node).usage;
         (usage[0].total, usage[1].total)
@@ -162,6 +172,24 @@ fn a_node_that_still_has_a_directory_is_fenced_from_it_and_the_other_goes_on() {
     controller.unpublish(&id, one.name);
     write(&one).expect_err("the node is fenced");
     write(&two).expect("the other node goes on");
+
+    let expire_session = || {
+        let pid = two.mount_process();
+        let expiries = || run(&cluster, "event list -n 1000").matches("worker2/mounts/").count();
+        let before = expiries();
+        process::signal(pid, libc::SIGSTOP);
+        poll("the session of the mount expires", HANGS, || (expiries() > before).then_some(()));
+        pid
+    };
+    process::signal(expire_session(), libc::SIGCONT);
+    poll("a node that still has the volume goes on", HANGS, || write(&two).ok());
+    let pid = expire_session();
+    controller.unpublish(&id, two.name);
+    process::signal(pid, libc::SIGCONT);
+    poll("a node that was away at its detachment is fenced", HANGS, || {
+        let error = fs::create_dir(two.pod.target.join("late")).expect_err("it changes nothing");
+        (error.raw_os_error() == Some(libc::ESHUTDOWN)).then_some(())
+    });
 }
 
 #[test]

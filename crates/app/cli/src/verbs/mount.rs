@@ -274,7 +274,11 @@ fn start_runner(context: &Context, client: Client) -> Arc<dyn Runner> {
 
 fn serve_until_unmounted(context: &Context, options: &MountOptions, predecessor: Option<Predecessor>) -> Result<()> {
     cairn_target::ForwardPorts::of_process()?;
-    let runner = start_runner(context, connect(context, options)?);
+    let client = connect(context, options)?;
+    if let Some(guard) = cairn_csi::mount_guard() {
+        client.run(|client| client.guard_sessions(guard));
+    }
+    let runner = start_runner(context, client);
     let is_new = predecessor.is_none();
     let requests = cairn_handover::listen(cairn_fuse::mount::hand_over::FORMAT, &options.cluster);
     // Whoever sees the mount may stop it at once.

@@ -1,5 +1,6 @@
 //! The mounts of file volumes. Each is a `cairn mount` of its own, which outlives this service and its pod.
 
+use crate::mount_fence::{NODE_VARIABLE, VOLUME_VARIABLE};
 use crate::{Error, Result, names};
 use cairn_supervisor::{Lifetime, Log, Process, open_log};
 use nix::mount::{MntFlags, umount2};
@@ -36,6 +37,15 @@ pub struct Mounter {
     pub cgroups: Option<PathBuf>,
 }
 
+/// A file volume, as it is published to a node.
+pub(super) struct FileVolume<'a> {
+    pub handle: &'a str,
+    /// Its directory in the cluster.
+    pub path: &'a str,
+    pub node: &'a str,
+    pub read_only: bool,
+}
+
 /// Where a file volume is mounted for its node.
 pub(crate) fn mount_point(state_dir: &Path, volume: &str) -> PathBuf {
     state_dir.join("mounts").join(names::digest(&[volume]))
@@ -48,8 +58,9 @@ pub(crate) fn has_failed(point: &Path) -> bool {
 }
 
 impl Mounter {
-    /// Mounts the directory `path` of the cluster on `point`, unless a mount that works is there.
-    pub(super) fn mount(&self, path: &str, point: &Path, flags: &[String], read_only: bool) -> Result<()> {
+    /// Mounts a file volume on `point`, unless a mount that works is there.
+    pub(super) fn mount(&self, volume: &FileVolume<'_>, point: &Path, flags: &[String]) -> Result<()> {
+        let &FileVolume { handle, path, node, read_only } = volume;
         if has_failed(point) {
             unmount(point)?;
         }
@@ -60,6 +71,7 @@ impl Mounter {
             return Ok(());
         }
         let mut command = self.command();
+        command.env(NODE_VARIABLE, node).env(VOLUME_VARIABLE, handle);
         command.args(["mount", "--foreground", "--options=shared"]);
         command.arg(format!("--subdir={path}")).args(read_only.then_some("--read-only"));
         let applies = |flag: &&String| OPTIONS.contains(&flag.split(['=', ',']).next().unwrap_or_default());

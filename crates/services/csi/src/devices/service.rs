@@ -3,7 +3,7 @@
 use super::attachment::{Attachment, Command};
 use super::journal::{self, Saved};
 use super::keys::Keys;
-use super::mounter::{self, Mounter};
+use super::mounter::{self, FileVolume, Mounter};
 use super::worker::Front;
 use super::{Action, Device, Reply, Request, device_id, guard};
 use crate::busy::Busy;
@@ -179,7 +179,7 @@ impl Service {
         let access = publication::access(&self.store, volume, node, &[]);
         let read_only = tokio::runtime::Handle::current().block_on(access)?.read_only;
         let path = mounter::mount_point(state_dir, volume);
-        self.mounter.mount(directory, &path, flags, read_only)?;
+        self.mounter.mount(&FileVolume { handle: volume, path: directory, node, read_only }, &path, flags)?;
         Ok(Device { path, is_alive: true, read_only, is_formatting: false })
     }
 
