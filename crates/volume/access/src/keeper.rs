@@ -162,7 +162,7 @@ impl Inner {
             match followed.await {
                 Ok(_) => tracing::info!("{volume} was paused for {} ms by a move", since(begun).as_millis()),
                 Err(error) => {
-                    tracing::warn!("{volume} could not follow its move: {error}");
+                    tracing::warn!("{volume} was recalled, and cannot be opened again: {error}");
                     self.lose();
                 }
             }

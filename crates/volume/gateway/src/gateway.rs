@@ -13,7 +13,6 @@ use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, spawn};
 use cairn_peer::mirror::records::{Keys, LunIdentity, Mirrored};
-use cairn_peer::tracked;
 use cairn_service::{Change, Error, Local, Remote, Store, Subscription, VolumeThreads};
 use cairn_stdx::planted;
 use cairn_types::{ClusterId, Duration, GlobalId, Instant, VolumeId};
@@ -230,9 +229,6 @@ impl Shared {
                 sleep(TICK).await;
             }
             for path in self.all_paths() {
-                if changes.touches(&tracked::key(path.volume)) {
-                    spawn(Rc::clone(&path).read_succession());
-                }
                 let key = Change::Key(holder_key(path.volume));
                 let volume = Change::Volume(path.volume);
                 if ports_changed || changes.changes.iter().any(|(_, change)| *change == key || *change == volume) {
@@ -332,7 +328,7 @@ impl Gateway {
             let store = site.store.clone();
             let host_fence = HostFenceReader::new(protocol, config, &store).await?;
             let ports = prefix(protocol);
-            let mut followed = vec![ports.as_str(), HOLDERS, tracked::PREFIX];
+            let mut followed = vec![ports.as_str(), HOLDERS];
             followed.extend(host_fence.as_ref().map(|reader| reader.key.as_str()));
             let changes = site.handle.subscribe_keys_and_volumes(&followed).await?;
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
@@ -464,7 +460,6 @@ impl Gateway {
         let start = || {
             let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity, migratable, fence_count));
             path.is_standby.set(is_standby);
-            spawn(Rc::clone(&path).read_succession());
             spawn(crate::roles::run(Rc::clone(&path)));
             path
         };

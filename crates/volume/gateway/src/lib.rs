@@ -21,7 +21,6 @@ mod remote;
 mod roles;
 mod split;
 mod unit;
-mod writers;
 
 pub use cairn_export::links::{ForwardPorts, Links, node_of};
 pub use cairn_forward::{Nexus, UnitError, message, reservations};

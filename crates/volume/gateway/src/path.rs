@@ -9,11 +9,8 @@ use crate::pending::{ID_STEP, Pending, Waiter};
 use crate::reach::{Prober, Reach};
 use crate::reservations::{Attention, Command, Reservations};
 use crate::unit::Watchers;
-use crate::writers::Writers;
 use crate::{Abort, Migratable, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
 use cairn_env::block::{BlockError, BlockOp};
-use cairn_env_real::runtime::sleep;
-use cairn_peer::tracked;
 use cairn_types::{ClientId, Duration, Instant, VolumeId};
 use cairn_wire::NetEvent;
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
@@ -23,9 +20,7 @@ use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use tokio::sync::{Mutex, Notify};
-
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+use tokio::sync::Notify;
 
 #[derive(Clone)]
 pub(crate) enum Route {
@@ -52,9 +47,6 @@ pub(crate) struct Path {
     /// How often this host had been fenced when the path was opened.
     pub fence_count: u64,
     is_fenced: Cell<bool>,
-    pub writers: Writers,
-    /// Keeps an earlier answer from replacing a later one.
-    succession_read: Mutex<()>,
     prober: Prober,
     size: Cell<u64>,
     optimized_port: Cell<Option<u16>>,
@@ -89,8 +81,6 @@ impl Path {
             guarded_session: Cell::new(None),
             fence_count,
             is_fenced: Cell::new(false),
-            writers: Writers::default(),
-            succession_read: Mutex::new(()),
             prober: Prober::default(),
             size: Cell::new(size),
             optimized_port: Cell::new(None),
@@ -122,17 +112,6 @@ impl Path {
         self.stop_forwarding(FENCED);
         self.fail_waiting();
         self.wake.notify_one();
-    }
-
-    /// Learns whether another cluster has taken the volume over.
-    pub async fn read_succession(self: Rc<Self>) {
-        let _reading = self.succession_read.lock().await;
-        while self.users.get() > 0 {
-            match tracked::is_superseded(&self.gateway.store, self.volume).await {
-                Ok(is_superseded) => return self.writers.is_superseded.set(is_superseded),
-                Err(_) => sleep(RETRY_PAUSE).await,
-            }
-        }
     }
 
     /// A lease ends with its session, but a link to a holder would outlast a fence.
@@ -417,7 +396,7 @@ impl Unit for PathUnit {
         self.path.prober.note(&op);
         let action = Action::Block(op);
         match action {
-            _ if action.changes() && (self.read_only || !self.path.writers.admits(nexus)) => {
+            _ if action.changes() && self.read_only => {
                 done(Err(BlockError::ReadOnly.into()));
             }
             _ if !self.is_reachable() => done(Err(UnitError::Unavailable("this gateway is cut off".to_owned()))),

@@ -89,7 +89,7 @@ pub struct Tracked {
     /// The record comes from a backup of the metadata, so the volume may have had other roles since. It is locked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recovered: bool,
-    /// On a primary, which is then locked. Clients that have it open keep it.
+    /// On a primary, which is then locked. Its clients flush and close it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<Successor>,
     /// The revision that was read; zero for a volume without a record.

@@ -130,14 +130,19 @@ fn an_old_primary_stays_locked_until_it_is_forced_or_its_replication_ends() {
     a.done(&format!("replication create db --to {B} --every 1h"));
     a.done("replication sync db");
     let wait_for_lock = |site: &super::Site<'_>| {
-        poll("it is locked", HANGS, || site.done("get-event").contains("takes no new client").then_some(()));
+        poll("it is locked", HANGS, || site.done("get-event").contains("its clients wait").then_some(()));
         site.assert_locked("db");
     };
+    let mut disk = a.attach("db");
+    let mut written = content.clone();
+    disk.write(&mut written, 0..4096);
     b.done("replication failover db --force");
     wait_for_lock(&a);
+    poll("its client gives it up", HANGS, || a.json("volume info db")["holder"].is_null().then_some(()));
     a.done("replication failover db --force");
     wait_for_lock(&b);
-    a.attach("db").write(&mut content.clone(), 0..4096);
+    disk.write(&mut written, 8192..12288);
+    disk.assert_content(&written);
     b.done("replication delete db");
     b.attach("db").write(&mut content, 4096..8192);
     b.assert_content("db", &content);

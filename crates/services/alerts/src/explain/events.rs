@@ -252,7 +252,7 @@ static EVENTS: &[Entry] = &[
     ("BRG-2005", Ok, "A volume is writable again after a recovery of the metadata, because no peer has taken it over.",
         "It has all its data, and is replicated as before.", &[REPLICATIONS]),
     ("BRG-2006", Warning, "A primary was locked, because another cluster has taken the volume over by force.",
-        "Clients that have it open go on writing, and a failback sets those writes aside.", &[REPLICATIONS]),
+        "The requests of its clients wait. A failback keeps their earlier writes in a snapshot.", &[REPLICATIONS]),
     ("BRG-3001", Ok, "The move of a volume to another cluster has ended, or was cancelled.",
         "The volume is writable in one cluster.", &[("cairn volume moves", "List the moves")]),
     ("NET-1001", Ok, "The second network was set or removed.",

@@ -117,7 +117,8 @@ pub(super) fn diverged(view: &View) -> Vec<Condition> {
         "volume",
         "Both clusters can write",
         |list| {
-            let effect = "Neither side protects the other. The original is locked, but keeps the clients that it has.";
+            let effect =
+                "Neither side protects the other. The original is locked, and the requests of its clients wait.";
             Finding::new(
                 Warning,
                 format!("A failover was forced, and the original is still a primary: {list}."),

@@ -17,7 +17,6 @@ use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_nbd::Origin;
 use cairn_records::attachments::fence_key;
 use cairn_records::claims::{Claim, Guest};
-use cairn_records::tracked;
 use cairn_stdx::planted;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
@@ -384,7 +383,6 @@ impl Export {
 
     async fn save_claim(&self, session: Option<u64>) -> Result<()> {
         self.forget_gone_guests().await?;
-        self.refuse_new_guests_if_superseded().await;
         if self.is_misnamed.get() {
             self.start_over_if_alone();
         }
@@ -400,19 +398,6 @@ impl Export {
         claim.guests.clone_from(self.guests.borrow().known());
         self.claim.replace(claim.clone());
         self.stored.save(Some(claim).filter(|claim| !claim.guests.is_empty())).await
-    }
-
-    /// The requests of all guests take one way, so earlier guests lose the volume too.
-    async fn refuse_new_guests_if_superseded(&self) {
-        let ChainOf::Volume(volume) = self.chain_of() else { return };
-        let has_new_writer = !self.read_only() && !self.stored.lists(self.guests.borrow().known());
-        if has_new_writer
-            && matches!(tracked::is_superseded(&self.session.site.store, volume).await, Ok(true))
-            && self.volume().is_some()
-        {
-            self.lose(&Error::Refused(tracked::SUPERSEDED.to_owned()));
-            self.has_retired.notify_one();
-        }
     }
 
     async fn forget_gone_guests(&self) -> Result<()> {

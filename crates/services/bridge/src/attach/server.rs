@@ -251,6 +251,9 @@ impl Server {
             let changed = changes.next().await?;
             if keys.iter().any(|key| changed.touches(key)) && !volume.is_lost() {
                 self.permission(peer, &export.global_id, volume.read_only()).await?;
+                if export.layer.is_none() && tracked::is_superseded(&self.site.store, id).await? {
+                    return Err(Error::Refused(tracked::SUPERSEDED.to_owned()));
+                }
                 if self.is_switching(export).await? {
                     let _ = out.send((Tell::Recall, Vec::new(), None));
                 }

@@ -1,4 +1,4 @@
-//! Locks a primary that knows that a peer has taken it over, so that no new client writes to it.
+//! Locks a primary that knows that a peer has taken it over, so that no client writes to it.
 
 use super::Bridge;
 use crate::net::message::VolumeState;
@@ -28,7 +28,10 @@ impl Bridge {
             return Ok(());
         }
         own.successor = Some(Successor { peer: peer.fingerprint.clone(), generation });
-        let text = format!("volume {} takes no new client, because cluster {} has taken it over", own.name, peer.name);
+        let text = format!(
+            "volume {} is locked and its clients wait, because cluster {} has taken it over",
+            own.name, peer.name
+        );
         self.site.save_one(Batch::new().event(Severity::Warning, "BRG-2006", text), own).await
     }
 

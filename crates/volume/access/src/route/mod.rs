@@ -197,10 +197,12 @@ async fn role_confirmed(site: &Site, volume: VolumeId) -> Result<()> {
     Ok(())
 }
 
-/// Ends when the record of a volume of this cluster asks for another route.
+/// Ends when the record of a volume of this cluster asks for another route, or a peer has taken the volume over.
 async fn role_changed(site: &Site, volume: VolumeId) -> Result<()> {
     let mut changes = site.handle.subscribe_keys(&[tracked::PREFIX]).await?;
-    let is_switch = |tracked: Tracked| matches!(tracked.role, Role::Switching { is_move: true } | Role::Mirrored);
+    let is_switch = |tracked: Tracked| {
+        tracked.successor.is_some() || matches!(tracked.role, Role::Switching { is_move: true } | Role::Mirrored)
+    };
     while !tracked::get(&site.store, volume).await?.is_some_and(is_switch) {
         changes.key_changed(&tracked::key(volume)).await?;
     }
