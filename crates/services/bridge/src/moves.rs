@@ -69,6 +69,7 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     site.refuse_if_too_large(&tracked).await?;
     dependents::check(&site.local, &site.info(volume).await?, Operation::Move).await?;
     let name = &tracked.name;
+    site.refuse_reservations(volume, name).await?;
     if !outgoing(&site.store, Some(volume)).await?.is_empty() {
         return Err(Error::Refused(format!("volume {name} is replicated; end that first, or use a failover")));
     }

@@ -129,6 +129,8 @@ fn an_old_primary_stays_locked_until_it_is_forced_or_its_replication_ends() {
     let mut content = a.volume("db", MIB);
     a.done(&format!("replication create db --to {B} --every 1h"));
     a.done("replication sync db");
+    a.put_record(&format!("reservations/{}", a.json("volume info db")["id"]), json!({}));
+    a.refused("replication failover db", "has reservations");
     let wait_for_lock = |site: &super::Site<'_>| {
         poll("it is locked", HANGS, || site.done("get-event").contains("its clients wait").then_some(()));
         site.assert_locked("db");

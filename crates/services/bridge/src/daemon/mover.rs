@@ -18,6 +18,7 @@ use cairn_admin::transfer::changed_size;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
+use cairn_records::volumes::reservations_key;
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
@@ -165,12 +166,13 @@ impl Bridge {
         let site = &self.site;
         let volume = sender.tracked.id();
         let name = site.point_names(peer).await?.now("move");
+        site.refuse_reservations(volume, &record.volume).await?;
         let _recall = self.attachments.recall(volume, PAUSE_WAIT).await?;
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
         let last = site.cluster.create_snapshots(&[volume], &name).await?.remove(0);
         let snapshot = last.label.id.to_string();
         let rest = self.rest(record, sender, &last, rate).await?;
-        let mut batch = Batch::new();
+        let mut batch = Batch::new().expect(reservations_key(volume), 0);
         match rest {
             Some(_) => batch = lending::lend(batch, &last),
             None => sender.send_all(link).await?,

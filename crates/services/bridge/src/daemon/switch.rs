@@ -123,6 +123,9 @@ impl Bridge {
                 agreement(&tag, &self.site.name().await?)
             )));
         }
+        for tracked in group.iter() {
+            self.site.refuse_reservations(tracked.id(), &tracked.name).await?;
+        }
         // The round may have unlocked them.
         group.iter_mut().zip(&round.members).for_each(|(it, (_, sender))| it.clone_from(&sender.tracked));
         let _stopped = self.site.stop_machines(group.iter().map(Tracked::id), &peer.fingerprint).await?;

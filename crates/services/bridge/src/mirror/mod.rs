@@ -67,10 +67,10 @@ impl Site {
     }
 
     /// Reservations stay in their cluster, so an initiator that they keep out could write on the other side.
-    async fn refuse_reservations(&self, volume: VolumeId, name: &str) -> Result<()> {
+    pub(crate) async fn refuse_reservations(&self, volume: VolumeId, name: &str) -> Result<()> {
         if self.store.get::<Mark>(&reservations_key(volume)).await?.is_some() {
             return Err(Error::Refused(format!(
-                "volume {name} has reservations, which do not follow a mirror; have its initiators clear them first"
+                "volume {name} has reservations, which do not follow it to a peer; have its initiators clear them first"
             )));
         }
         Ok(())

@@ -167,6 +167,7 @@ fn a_mirror_and_reservations_exclude_each_other() {
     poll("the key is registered", HANGS, || queue.call(register(), &keys(0, 7), 0).ok());
     let create = "replication create vm --to quickstart2 --mode sync";
     a.refused(create, "has reservations");
+    a.refused("volume move vm --to quickstart2", "has reservations");
 
     queue.call(register().with(10, UNREGISTER), &keys(7, 0), 0).expect("unregister");
     a.done(create);
