@@ -190,8 +190,9 @@ impl Observer {
         if self.next_coverage.is_some_and(|next| begun < next) {
             return;
         }
-        match cairn_backup::coverage::unprotected(local).await {
-            Ok(unprotected) => self.unprotected = unprotected,
+        match tokio::try_join!(cairn_backup::coverage::unprotected(local), cairn_bridge::replication::unselected(local))
+        {
+            Ok((uncovered, unselected)) => self.unprotected = [unselected, uncovered].concat(),
             Err(error) => tracing::warn!("could not find out what is unprotected: {error}"),
         }
         let rest = (begun.elapsed() * COVERAGE_REST_FACTOR).clamp(COVERAGE_REST_MIN, COVERAGE_REST_MAX);

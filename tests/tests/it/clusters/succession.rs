@@ -251,6 +251,8 @@ fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
     a.done("replication failback root --prepare");
     b.done("replication sync root");
     assert_eq!(b.column("replication list", "volume"), ["added", "root"]);
+    let is_named = || b.run("explain protection-missing").stdout.contains("volume other (it is not replicated");
+    poll("an alert names the new machine", HANGS, || is_named().then_some(()));
     a.refused("replication failback root", "only a member may start");
     b.done(&format!("replication create --tag vm --to {A}"));
     assert_eq!(b.column("replication failback root", "volume"), ["root", "private", "added"]);

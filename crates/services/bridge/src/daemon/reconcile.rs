@@ -3,8 +3,8 @@
 use super::Bridge;
 use crate::moves::{self, MoveState};
 use crate::net::tls::sha256;
-use crate::peers::{self, Peer};
-use crate::replication::{Origin, Outgoing, RULES, Rule, Schedule, has_tag, outgoing};
+use crate::peers;
+use crate::replication::{Origin, Outgoing, RULES, Rule, Schedule, has_set_up, outgoing, selects};
 use crate::tracked;
 use cairn_admin::{Result, locks, volumes};
 use cairn_policy::GROUP_TAG;
@@ -140,22 +140,4 @@ impl Bridge {
             }
         }
     }
-}
-
-fn has_set_up(rule: &Rule, out: &Outgoing) -> bool {
-    out.peer == rule.peer && matches!(&out.origin, Origin::Tag(tag) if *tag == rule.tag)
-}
-
-/// A reversed rule was chosen in another cluster, so it must not send away what this cluster has had all along.
-/// It keeps the volumes that came with it. For a member it also takes new volumes, and those that join their groups.
-/// For a plain peer it takes at most the new volumes of those groups.
-fn selects(rule: &Rule, peer: &Peer, volume: u64, details: &VolumeDetails, known: &[Outgoing]) -> bool {
-    if rule.peer != peer.fingerprint || !has_tag(details, &rule.tag) {
-        return false;
-    }
-    let Some(newest_volume) = rule.reversed_after else { return true };
-    let group =
-        details.tags.get(GROUP_TAG).filter(|_| peer.is_member || (rule.takes_new_disks && volume > newest_volume));
-    let is_related = |out: &Outgoing| out.volume == volume || (group.is_some() && out.group.as_ref() == group);
-    (peer.is_member && volume > newest_volume) || known.iter().any(|out| is_related(out) && has_set_up(rule, out))
 }

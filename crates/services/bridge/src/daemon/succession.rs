@@ -3,14 +3,13 @@
 use super::Bridge;
 use crate::net::message::{Description, Label, Reply, Request, VolumeState};
 use crate::peers::{self, Peer};
-use crate::replication::{Origin, Outgoing, Rule, outgoing, outgoing_key, rule_key};
+use crate::replication::{Origin, Outgoing, Rule, agreement, outgoing, outgoing_key, rule_key};
 use crate::tracked::Tracked;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::wall;
 use cairn_peer::recovery::{Sibling, Succession};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
-use cairn_types::text::shell_quote;
 use std::collections::BTreeMap;
 
 /// The records that the promotion of a group writes. Its volumes share their rules.
@@ -45,11 +44,6 @@ impl Inheritance {
 
 fn is_of_one_machine(tag: &str) -> bool {
     tag.split_once('=').is_some_and(|(key, _)| key == GROUP_TAG)
-}
-
-/// The command by which a cluster agrees to the rule of `peer`.
-pub(super) fn agreement(tag: &str, peer: &str) -> String {
-    format!("`cairn replication create --tag {} --to {peer}`", shell_quote(tag.replace(',', r"\,")))
 }
 
 /// One of two clusters in which a volume is writable.

@@ -6,11 +6,11 @@ use super::inbound::not_shared;
 use super::promote::names;
 use super::rounds::{GROUPS_AT_ONCE_MAX, Round};
 use super::split::{tolerate, with_warning};
-use super::succession::agreement;
 use crate::net::message::{Order, Promotion, Reply, Request, VolumeState, expect_reply};
 use crate::peers::Peer;
 use crate::replication::{
-    Failback, Failover, Outgoing, Switched, check_confirmed, outgoing, refuse_to_split, with_groups, without_new_disks,
+    Failback, Failover, Outgoing, Switched, agreement, check_confirmed, outgoing, refuse_to_split, with_groups,
+    without_new_disks,
 };
 use crate::site::unavailable;
 use crate::tracked::{self, Role, Tracked};

@@ -5,6 +5,7 @@ mod history;
 mod records;
 mod recovery;
 mod retention;
+mod selection;
 mod splits;
 
 pub use cairn_peer::recovery::{Failback, Failover, LastTest, Schedule, Switched, TransferProgress};
@@ -18,6 +19,8 @@ pub use records::{Replication, list};
 pub use recovery::{RecoveryTest, TestClone, failback, failover, left_behind, test};
 pub(crate) use recovery::{common_point, failed_over_already, refuse_to_split, with_groups, without_new_disks};
 pub(crate) use retention::{mixed_intervals, retained};
+pub use selection::unselected;
+pub(crate) use selection::{agreement, has_set_up, selects};
 pub use splits::{SplitMachine, split_machines};
 
 use crate::net::link::IfBusy;
