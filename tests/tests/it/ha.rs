@@ -170,6 +170,25 @@ fn resources_that_fail_or_hang_raise_alerts_and_disturb_no_other() {
 }
 
 #[test]
+#[ignore = "soak"]
+fn a_managed_save_is_restored_if_it_is_current_and_never_discarded() {
+    let mut site = Site::new(None);
+    site.done("ha set-config LOCK_TIMEOUT=300 MAX_RESTARTS=0");
+    install(&site.path("bin/virsh"), include_str!("ha/virsh.sh"));
+    site.join(&["--libvirt=test:///NODE"]);
+    site.done("ha add vm --domain vm --only a --wait");
+    let save = || std::fs::write(site.path("vm.a"), "saved").expect("write");
+    save();
+    wait("the domain is restored", || (site.lines("history").len() == 2).then_some(()));
+    save();
+    site.done("ha stop vm --wait");
+    assert_eq!(site.lines("history"), ["start vm a", "resume vm a", "resume vm a", "stop vm a"]);
+    save();
+    site.run("ha start vm --wait").must_fail("a save of unknown age", 1, "has a managed save");
+    assert_eq!(site.lines("vm.a"), ["saved"]);
+}
+
+#[test]
 fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     let mut site = Site::new(None);
     site.done("ha set-config LOCK_TIMEOUT=300");
@@ -179,6 +198,7 @@ fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     (0..3).for_each(|index| install(&site.ha_path(index, "hooks/services"), hook));
     site.run("ha add x --domain absent").must_fail("an unknown domain", 1, "failed to get domain");
     for (state, line, cause) in [
+        ("saved", "ha add vm --domain vm", "vm is saved on this host"),
         ("paused", "ha add vm --domain vm", "vm is paused on this host"),
         ("running", "ha add vm --domain vm --only b,c", "a is not among its allowed nodes"),
         ("running", "ha add vm --domain vm --group web", "without --after and --group"),

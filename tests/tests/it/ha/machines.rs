@@ -45,6 +45,9 @@ fn a_libvirt_domain_migrates_and_restarts_on_another_node() {
     let state = |index: usize| virsh(&hosts[index], &["domstate", "vm", "--reason"]).must_succeed("domstate");
     site.done("ha add vm --domain vm --only b,c --node b --wait");
     assert_eq!(state(1).trim(), "running (booted)");
+    virsh(&hosts[1], &["managedsave", "vm"]).must_succeed("save");
+    let resumed = wait("the domain runs again", || Some(state(1)).filter(|it| it.starts_with("running")));
+    assert_eq!(resumed.trim(), "running (restored)");
 
     site.done("node drain b");
     site.runs("vm", Some(1));

@@ -10,10 +10,15 @@ if [ "$domain" != vm ]; then
     exit 1
 fi
 state=$(cat "vm.$node" 2>/dev/null || echo "shut off")
+saved=no
+if [ "$state" = saved ]; then
+    state="shut off" saved=yes
+    if [ "$command $7" = "start " ]; then command=resume; fi
+fi
 become() { echo "$2" >"vm.$1.new" && mv "vm.$1.new" "vm.$1"; }
 case $command in
 domstate) echo "$state" ;;
-dominfo) printf 'State: %s\nMax memory: 1024 KiB\nAutostart: disable\n' "$state" ;;
+dominfo) printf 'State: %s\nMax memory: 1024 KiB\nAutostart: disable\nManaged save: %s\n' "$state" "$saved" ;;
 domblklist) printf ' vda   /dev/cairn/vm-root\n vdb   vm-data\n sda   -\n' ;;
 start | resume) become "$node" running && echo "$command vm $node" >>history ;;
 shutdown | destroy) become "$node" "shut off" && echo "stop vm $node" >>history ;;

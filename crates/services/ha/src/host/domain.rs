@@ -8,6 +8,7 @@ use std::time::Duration;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 const QUERY_TIME_MAX: Duration = Duration::from_secs(20);
+const MANAGED_SAVE: &str = "Managed save:";
 
 /// Accepts only URIs of remote QEMU hosts without parameters, because a parameter can name a program to run.
 pub fn check_migration_uri(uri: &str) -> Result<(), HostError> {
@@ -21,6 +22,11 @@ pub fn check_migration_uri(uri: &str) -> Result<(), HostError> {
         return Ok(());
     }
     Err(HostError::MigrationUri(uri.to_owned()))
+}
+
+/// A value in the output of `virsh dominfo`.
+fn field<'a>(info: &'a str, key: &str) -> &'a str {
+    info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim()
 }
 
 pub struct Domain<'a> {
@@ -71,7 +77,33 @@ impl Domain<'_> {
         Ok(matches!(&self.state().await?[..], "running" | "idle" | "in shutdown"))
     }
 
-    /// Discards a managed save, because the domain may have run on another host since.
+    async fn has_managed_save(&self) -> Result<bool, HostError> {
+        Ok(field(&self.virsh("dominfo", &[]).await?, MANAGED_SAVE) == "yes")
+    }
+
+    /// A save from before this node got the domain may be older than its disks, so it must never be restored.
+    async fn check(&self) -> Result<(), HostError> {
+        let name = self.name;
+        match self.state().await?.as_str() {
+            "undefined" => Err(HostError::Failed(format!("the domain {name} is not defined on this host"))),
+            _ if !self.has_managed_save().await? => Ok(()),
+            "shut off" => Err(HostError::Failed(format!(
+                "the domain {name} has a managed save on this host; resume it with `virsh start` if its disks are \
+                 unchanged since, or else run `virsh managedsave-remove`"
+            ))),
+            // It has run since.
+            _ => self.virsh("managedsave-remove", &[]).await.map(drop),
+        }
+    }
+
+    /// Any save is newer than [`Self::check`], so nobody else has had the disks since.
+    async fn restore_if_saved(&self) -> Result<(), HostError> {
+        if self.state().await? == "shut off" && self.has_managed_save().await? {
+            self.virsh("start", &[]).await?;
+        }
+        Ok(())
+    }
+
     async fn boot(&self) -> Result<(), HostError> {
         self.virsh("start", &["--force-boot"]).await.map(drop)
     }
@@ -103,6 +135,7 @@ impl Domain<'_> {
     /// The outer error says that libvirt cannot be asked, and the inner one that the domain has failed.
     pub async fn monitor(&self) -> Result<Result<(), HostError>, HostError> {
         Ok(match self.state().await?.as_str() {
+            "shut off" if self.has_managed_save().await? => self.virsh("start", &[]).await.map(drop),
             state @ ("shut off" | "crashed" | "undefined") => Err(HostError::Failed(format!("the domain is {state}"))),
             _ => Ok(()),
         })
@@ -111,10 +144,7 @@ impl Domain<'_> {
     #[boxed]
     pub async fn run(&self, action: &Action) -> Result<(), HostError> {
         match action {
-            Action::Check if self.state().await? == "undefined" => {
-                Err(HostError::Failed(format!("the domain {} is not defined on this host", self.name)))
-            }
-            Action::Check => Ok(()),
+            Action::Check => self.check().await,
             Action::Start { resume } => match &self.state().await?[..] {
                 "running" => Ok(()),
                 "paused" if *resume => self.virsh("resume", &[]).await.map(drop),
@@ -127,6 +157,7 @@ impl Domain<'_> {
             },
             Action::Monitor => self.monitor().await?,
             Action::Stop => {
+                self.restore_if_saved().await?;
                 if !self.is_off().await? {
                     self.virsh("shutdown", &[]).await?;
                 }
@@ -158,17 +189,19 @@ impl Host {
     pub async fn local_domain(settings: &Settings, name: &str) -> Result<LocalDomain, HostError> {
         let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("dominfo", &[]).await;
         let info = Runner::within(QUERY_TIME_MAX, ask).await?;
-        let field = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
-        if field("Autostart:") == "enable" {
+        if field(&info, "Autostart:") == "enable" {
             return Err(HostError::Failed(format!(
                 "libvirt starts {name} at boot; run `virsh autostart --disable {name}` on each host"
             )));
         }
-        let state = field("State:");
+        let state = field(&info, "State:");
         if !matches!(state, "running" | "shut off") {
             return Err(HostError::Failed(format!("{name} is {state} on this host; resume it or shut it down first")));
         }
-        let kib: u64 = field("Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
+        if state == "shut off" && field(&info, MANAGED_SAVE) == "yes" {
+            return Err(HostError::Failed(format!("{name} is saved on this host; resume it with `virsh start` first")));
+        }
+        let kib: u64 = field(&info, "Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
         Ok(LocalDomain { is_running: state == "running", memory_bytes: kib.saturating_mul(1024) })
     }
 
