@@ -206,6 +206,34 @@ fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
 
 #[test]
 #[ignore = "soak"]
+fn a_failback_is_refused_while_it_would_drop_changes_to_the_machine() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    let b = sites.site(2);
+    b.done("ha accept quickstart");
+    let _agents = mock_machine(&sites, "--every 1h", " --define-domains");
+    a.wait_for_state("root", "quickstart2", "ok");
+    a.wait_for_copy();
+    a.done("replication failover root");
+    assert_eq!(take_history(&sites, 4), THERE);
+    b.done("ha remove app --wait");
+    a.refused("replication failback root", "its resources have changed");
+    a.done("ha accept quickstart2");
+    b.wait_for_copy();
+
+    b.done("ha stop web --wait");
+    let path = b.node_dir().join("web.xml");
+    std::fs::write(&path, text(&path).replace("</name>", "</name><title>edited</title>")).expect("write");
+    b.done("ha start web --wait");
+    wait("the edit is noticed", || b.ha_group("web")["recovery_sites"][0]["obstacle"].as_str().map(drop));
+    a.refused("replication failback root", "the domain web was edited");
+    b.done("ha stop web --wait");
+    a.done("replication failback root");
+    a.wait_for_ha("web", "stopped");
+}
+
+#[test]
+#[ignore = "soak"]
 fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
     let sites = Sites::start(2);
     let a = sites.site(1);

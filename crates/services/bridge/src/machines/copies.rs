@@ -87,8 +87,14 @@ impl Receiver<'_> {
         let volumes: BTreeSet<u64> = offer.volumes.iter().map(|it| self.volume(it)).collect::<Result<_>>()?;
         let is_same = |it: &&Group| self.stands_by(it) && !it.recovery.volumes.is_disjoint(&volumes);
         let mut group = match old.filter(is_same) {
-            // This cluster's own group returns as it has left.
-            Some(own) if !self.has_consent && !own.recovery.is_copy => return placed(own),
+            Some(own) if !self.has_consent && !own.recovery.is_copy => {
+                if !own.wanted().eq(&offer.resources()) {
+                    let why = format!("its resources have changed, and {}", self.no_consent());
+                    return Err(Error::Refused(why));
+                }
+                refuse_edited_domains(offer)?;
+                return placed(own);
+            }
             _ if !self.has_consent => return Err(self.no_consent()),
             Some(same) if !same.is_down() => return Err(Error::Refused("it is still being stopped there".to_owned())),
             Some(same) => same.clone(),
@@ -104,7 +110,8 @@ impl Receiver<'_> {
             for (domain, it) in &offer.domains {
                 let disks = it.volumes.iter().map(|(disk, id)| Ok((disk.clone(), self.volume(id)?)));
                 let volumes = disks.collect::<Result<_>>()?;
-                definitions.insert(domain.clone(), Definition { xml: it.xml.clone(), volumes, is_test: false });
+                definitions
+                    .insert(domain.clone(), Definition { xml: it.xml.clone(), volumes, ..Definition::default() });
             }
         }
         group.resources = offer.resources();
@@ -120,6 +127,18 @@ impl Receiver<'_> {
             let definition = definitions.get(domain).ok_or_else(missing).map_err(Error::Refused)?;
             definition.localized(domain, "").map_err(|error| Error::Refused(error.to_string()))?;
         }
+        if !group.recovery.is_copy {
+            refuse_edited_domains(offer)?;
+        }
         placed(&group)
     }
+}
+
+/// A domain of this cluster starts with the definition that its hosts have, and no peer replaces that.
+fn refuse_edited_domains(offer: &Offer) -> Result<()> {
+    let Some((domain, _)) = offer.domains.iter().find(|(_, domain)| domain.is_edited) else { return Ok(()) };
+    Err(Error::Refused(format!(
+        "the domain {domain} was edited after the failover; make the same changes on its original hosts before you \
+         start it there"
+    )))
 }

@@ -78,6 +78,9 @@ pub(super) struct OfferedDomain {
     pub xml: String,
     /// By the target of each disk.
     pub volumes: BTreeMap<String, String>,
+    /// It is a copy, and was edited in the cluster that offers it.
+    #[serde(default)]
+    pub is_edited: bool,
 }
 
 impl Offers {
@@ -92,7 +95,10 @@ impl Offers {
                 let mut domains = BTreeMap::new();
                 for (domain, it) in survey.definitions(site, group).await? {
                     let volumes = it.volumes.into_iter().filter_map(|(disk, id)| Some((disk, global_id(&id)?)));
-                    domains.insert(domain, OfferedDomain { xml: it.xml, volumes: volumes.collect() });
+                    domains.insert(
+                        domain,
+                        OfferedDomain { xml: it.xml, volumes: volumes.collect(), is_edited: it.is_edited },
+                    );
                 }
                 let mut resources: Vec<Resource> = group.wanted().cloned().collect();
                 let offer = Offer {

@@ -131,6 +131,13 @@ impl Guests {
     }
 }
 
+/// A copied definition, and what libvirt on this host made of it.
+#[derive(Serialize, Deserialize)]
+struct Baseline {
+    copied_xml: String,
+    dumped_xml: String,
+}
+
 struct Guest {
     host: Host,
     store: Store,
@@ -189,8 +196,12 @@ impl Guest {
 
     /// Returns when the supervisor has withdrawn the servers.
     async fn keep(&mut self, is_copy: bool) -> Result<(), HostError> {
+        let mut unedited_xml = None;
         if is_copy {
-            self.define().await?;
+            let copy = self.define().await?;
+            if !copy.is_test {
+                unedited_xml = self.unedited_xml(copy).await;
+            }
         }
         // The supervisor reports a domain that libvirt does not know.
         let sockets = self.serve(&self.dump().await.unwrap_or_default()).await?;
@@ -198,7 +209,8 @@ impl Guest {
         let backoff = Backoff::fixed(PUBLISH_PERIOD);
         let duty = Duty::new("ha-definitions", "could not store the definition of a domain", backoff).uninterruptible();
         loop {
-            if let Ok(definition) = self.dump().await {
+            if let Ok(mut definition) = self.dump().await {
+                definition.is_edited = unedited_xml.as_ref().is_some_and(|xml| *xml != definition.xml);
                 duty.note(&self.name, &self.runner.or_cancelled(duty.step(self.publish(&definition))).await?);
             }
             for _ in 0..PUBLISH_PERIOD.as_millis() / WATCH_PERIOD.as_millis() {
@@ -216,6 +228,20 @@ impl Guest {
         Ok(Definition { xml: self.domain().virsh("dumpxml", &["--inactive"]).await?, ..Definition::default() })
     }
 
+    /// The domain as it was when it first started here with this copy. A failure must not keep it from starting.
+    async fn unedited_xml(&self, copy: Definition) -> Option<String> {
+        let file = format!("run/{}.baseline", self.name);
+        let known = self.host.read::<Baseline>(&file).ok().flatten();
+        if let Some(baseline) = known.filter(|baseline| baseline.copied_xml == copy.xml) {
+            return Some(baseline.dumped_xml);
+        }
+        let baseline = Baseline { copied_xml: copy.xml, dumped_xml: self.dump().await.ok()?.xml };
+        if let Err(error) = self.host.write(&file, &baseline) {
+            tracing::warn!("could not note the definition of {}: {error}", self.name);
+        }
+        Some(baseline.dumped_xml)
+    }
+
     async fn publish(&self, definition: &Definition) -> Result<(), cairn_service::Error> {
         if Definition::read(&self.store, Origin::Own, &self.name).await?.as_ref() != Some(definition) {
             self.store.commit(Batch::new().put(Origin::Own.key(&self.name), definition)).await?;
@@ -223,8 +249,8 @@ impl Guest {
         Ok(())
     }
 
-    /// Never replaces a definition that an administrator of this host has made.
-    async fn define(&mut self) -> Result<(), HostError> {
+    /// Never replaces a definition that an administrator of this host has made. Returns the copy.
+    async fn define(&mut self) -> Result<Definition, HostError> {
         let name = &self.name;
         let path = self.defined_path();
         let copy = self.runner.or_cancelled(Definition::read(&self.store, Origin::Copied, name)).await?;
@@ -237,7 +263,7 @@ impl Guest {
             return Err(HostError::Failed(format!("this host has another domain with the name {name}")));
         }
         if exists && last.is_none() {
-            return Ok(());
+            return Ok(copy);
         }
         if !self.settings.define_domains {
             return Err(HostError::NotAllowed(format!(
@@ -264,7 +290,7 @@ impl Guest {
             }
         }
         self.is_test = copy.is_test;
-        Ok(())
+        Ok(copy)
     }
 
     async fn serve(&mut self, definition: &Definition) -> Result<Vec<String>, HostError> {

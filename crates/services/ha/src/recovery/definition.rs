@@ -37,6 +37,9 @@ pub struct Definition {
     pub volumes: BTreeMap<String, u64>,
     /// The copy gets no network, and an identity of its own.
     pub is_test: bool,
+    /// The domain of a copy was edited in this cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_edited: bool,
 }
 
 impl Record for Definition {}
@@ -167,7 +170,8 @@ mod tests {
         <graphics type='vnc' listen='0.0.0.0'/></devices><qemu:commandline/></domain>";
 
     fn copy(xml: &str, is_test: bool) -> Definition {
-        Definition { xml: xml.to_owned(), volumes: [("vda".into(), 3), ("vdb".into(), 4)].into(), is_test }
+        let volumes = [("vda".into(), 3), ("vdb".into(), 4)].into();
+        Definition { xml: xml.to_owned(), volumes, is_test, is_edited: false }
     }
 
     #[test]
