@@ -122,6 +122,12 @@ subtest 'a planned failover' => sub {
 
     # A forced failover has no check either.
     unlink "$hooks{$HOME}/failover-check";
+    my $hibernated = "${CONFIG}lock: suspended\nvmstate: fast:vm-100-state-suspend\n";
+    put($HOME, $VM, $hibernated);
+    like(error_of(sub { move($HOME, 'failover', 100) }), qr/hook/, 'a hibernated guest does not leave');
+    shows($HOME, 'errors', qr/is hibernated/, 'the hook says why');
+    is(get($HOME, $VM), $hibernated, 'and it keeps its memory');
+    put($HOME, $VM, $CONFIG . $SNAPSHOTS);
     move($HOME, 'failover', 100);
     shows($HOME, $VM, qr/^lock:/m, 'the original is locked');
     is(get($HOME, 'stops'), "shutdown 100\n", 'after a clean shutdown');
@@ -146,7 +152,10 @@ install_check($HOME);
 subtest 'a failback without consent' => sub {
     put($AWAY, $VM, "${CONFIG}hookscript: local:snippets/other\n");
     move($HOME, 'failback', 100);
-    runs($HOME, 100, 'the guest returns');
+    shows($HOME, 'errors', qr/returns with another configuration/, 'the change is neither taken nor dropped');
+    is(get($HOME, 'running-100'), undef, 'so the guest waits');
+    put($HOME, $VM, get($HOME, $VM) =~ s/^lock:.*\n//mr);
+    runs($HOME, 100, 'it starts when it is unlocked');
     is(get($HOME, $VM), $CONFIG . $SNAPSHOTS, 'as it has left');
     shows($AWAY, $VM, qr/^lock:/m, 'the copy is locked');
 };
@@ -179,6 +188,10 @@ subtest 'a stopped container on a mirror' => sub {
     move($HOME, 'failover', 200);
     shows($AWAY, 'nodes/here/lxc/200.conf', qr/\Arootfs: fast:$disk\n\z/, 'it is defined');
     is(get($AWAY, 'priv/cairn/starts/200') // get($AWAY, 'running-200'), undef, 'and stays stopped');
+    shows($HOME, 'nodes/here/lxc/200.conf', qr/^lock:/m, 'the original is locked');
+    cairn_pve($HOME, 'revoke', $HOME, $AWAY);
+    move($HOME, 'failback', 200);
+    shows($HOME, 'nodes/here/lxc/200.conf', qr/\Arootfs: fast:$disk\n\z/, 'unchanged, it returns without consent');
 };
 
 subtest 'the stored format' => sub {

@@ -66,6 +66,10 @@ sub stands_by ($self) {
     return scalar $self->config =~ /^\Q$STANDBY_LOCK\E/m;
 }
 
+sub is_hibernated ($self) {
+    return scalar $self->config =~ /^vmstate:/m;
+}
+
 # A hibernated guest must not resume over disks that the other site has written.
 sub _without_run_state ($config) {
     return $config =~ s/^(?:lock|vmstate|running[\w-]+):.*\n//mgr;
@@ -82,6 +86,11 @@ sub describe ($self) {
         config   => _without_run_state($self->config) =~ s/^parent:.*\n//mr,
         firewall => -e $self->_firewall_path ? file_get_contents($self->_firewall_path) : undef,
     };
+}
+
+sub matches ($self, $saved) {
+    my $text = sub ($guest) { join "\n", sort(split /\n/, $guest->{config}), $guest->{firewall} // q{} };
+    return $text->($self->describe) eq $text->($saved);
 }
 
 # The lock keeps Proxmox VE from starting or destroying the guest.

@@ -111,6 +111,7 @@ sub _stop ($site, $guest, $vmid, $is_switched) {
     my $name = $site->record_name($vmid);
     die "the configuration of guest $vmid is not replicated yet; run `cairn-pve save` on $guest->{node}\n"
         if !$is_switched->{$name} && !$site->is_replicated($name);
+    die "guest $vmid is hibernated, and its memory cannot follow it; resume it first\n" if $guest->is_hibernated;
     _set_mark('starts', $vmid) if $guest->is_running;
     # Before a failback, the step also comes for a guest that stands by.
     if ($is_switched->{$name} && !$guest->stands_by) {
@@ -161,6 +162,10 @@ sub _take_over ($site, $guest, $vmid, $is_switched) {
     _check_disks($site, $is_switched, @disks);
     $guest //= Cairn::PVE::Guest->create($site->choose_node($vmid, @disks), $vmid, $saved);
     $saved->{starts} ? _set_mark('starts', $vmid) : _clear_mark('starts', $vmid);
+    if (!$has_consent && !$guest->matches($saved)) {
+        die "guest $vmid returns with another configuration; take that with `cairn-pve accept $site->{cluster} PEER`, "
+            . "or keep this site's by unlocking the guest\n";
+    }
     $guest->take_over($has_consent ? $saved : undef);
     return $guest;
 }
