@@ -19,6 +19,11 @@ use tokio::sync::Notify;
 /// The highest port id. It is the high byte of controller ids.
 pub const PORT_ID_MAX: u16 = 255;
 
+/// Whatever its keep-alive timeout, a host that is cut off loses its connections before it repeats its writes on
+/// another path, which Linux does after 30 s. A late reply can start this time over once.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(6);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failed accept: the usual cause is a lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -217,9 +222,9 @@ impl Server {
             oldest.ok_or_else(|| io::Error::other(format!("{limit} connections are open")))?.kill(Ending::Displaced);
         }
         stream.set_nodelay(true)?;
-        // For hosts with a long keep-alive timeout: one that vanishes is noticed after about two minutes.
-        let probes = TcpKeepalive::new().with_interval(Duration::from_secs(10)).with_retries(6);
-        SockRef::from(&stream).set_tcp_keepalive(&probes.with_time(Duration::from_secs(60)))?;
+        let socket = SockRef::from(&stream);
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL))?;
+        socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
         let shared = Rc::clone(&self.0);
         let connection = Connection::new(Rc::clone(&self.0), stream, peer)?;
         let id = shared.connection_next.replace(shared.connection_next.get() + 1);
