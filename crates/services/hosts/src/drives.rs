@@ -47,7 +47,7 @@ fn serial(sys: &Path) -> String {
     names.into_iter().map(|name| value(sys, name)).find(|it| !it.is_empty()).unwrap_or_default()
 }
 
-fn sys_dir(device: &Path) -> io::Result<PathBuf> {
+pub(crate) fn sys_dir(device: &Path) -> io::Result<PathBuf> {
     let number = device.metadata()?.rdev();
     Ok(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)).into())
 }

@@ -13,6 +13,10 @@ use std::path::{Path, PathBuf};
 
 /// Where the pod sees the root directory of its node.
 const HOST_ROOT: &str = "/host";
+/// How the names of drives begin. Other devices are made by software, such as RBD, DRBD and ZFS.
+const DRIVE_NAMES: [&str; 5] = ["sd", "vd", "xvd", "nvme", "mmcblk"];
+/// What the path in sysfs has if a drive is reached by iSCSI, Fibre Channel or NVMe over Fabrics.
+const FABRIC_PATHS: [&str; 3] = ["/session", "/rport-", "/nvme-fabrics/"];
 
 /// The entries of the node's annotation, or else those of the chart.
 pub fn entries<'a>(settings: &'a Settings, node: &'a Value) -> Vec<&'a str> {
@@ -37,7 +41,7 @@ pub fn expand(entry: &str) -> Result<Vec<PathBuf>> {
         let real = candidate.path().canonicalize()?;
         if is_device {
             // A pattern must not find a partition, or the blank volume of a claim.
-            if pattern.contains(['*', '?']) && drives::whole_drive(&real).is_none() {
+            if is_pattern(pattern) && drives::whole_drive(&real).is_none() {
                 continue;
             }
             ensure!(!real.is_dir(), "it is a directory in /dev");
@@ -49,6 +53,26 @@ pub fn expand(entry: &str) -> Result<Vec<PathBuf>> {
     ensure!(!found.is_empty(), "the node has no such disk");
     found.cold_sort();
     Ok(found)
+}
+
+fn is_pattern(entry: &str) -> bool {
+    entry.contains(['*', '?'])
+}
+
+/// True when an entry without `*` and `?` stands for this path.
+pub fn is_named(entries: &[&str], path: &Path) -> bool {
+    let names = entries.iter().filter(|entry| !is_pattern(entry));
+    names.filter_map(|entry| expand(entry).ok()).flatten().any(|named| named == path)
+}
+
+/// False for a device that may be the volume of another storage system. `sys` is its directory in sysfs.
+pub fn is_local_drive(device: &Path, sys: &Path) -> bool {
+    let name = device.file_name().unwrap_or_default().to_string_lossy();
+    // An NVMe namespace with several paths belongs to a subsystem, which has links to its controllers.
+    let controllers = std::fs::read_dir(sys.join("device")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut paths = controllers.chain([sys.to_owned()]).filter_map(|path| path.canonicalize().ok());
+    let is_remote = paths.any(|path| FABRIC_PATHS.iter().any(|part| path.to_string_lossy().contains(part)));
+    DRIVE_NAMES.iter().any(|start| name.starts_with(start)) && !is_remote
 }
 
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
@@ -143,6 +167,25 @@ mod tests {
             ("", "sd", false),
         ] {
             assert_eq!(matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn the_volumes_of_other_storage_systems_are_no_local_drives() {
+        for (name, place, controller, expected) in [
+            ("sda", "pci0/ata1/host0/block", "pci0/ata1", true),
+            ("sdb", "platform/host3/session1/target3/block", "platform", false),
+            ("sdc", "pci0/host4/rport-4:0-1/target4/block", "pci0", false),
+            ("nvme0n1", "virtual/nvme-subsystem/nvme-subsys0", "pci0/nvme/nvme0", true),
+            ("nvme1n1", "virtual/nvme-subsystem/nvme-subsys1", "virtual/nvme-fabrics/ctl/nvme1", false),
+            ("rbd0", "rbd/0/block", "rbd/0", false),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let sys = root.path().join(place).join(name);
+            std::fs::create_dir_all(sys.join("device")).unwrap();
+            std::fs::create_dir_all(root.path().join(controller)).unwrap();
+            std::os::unix::fs::symlink(root.path().join(controller), sys.join("device/controller")).unwrap();
+            assert_eq!(is_local_drive(&Path::new("/dev").join(name), &sys), expected, "{name}");
         }
     }
 

@@ -160,6 +160,14 @@ impl Objects {
         Ok(found.map(|volume| text(&volume["metadata"]["name"]).to_owned()))
     }
 
+    /// Another driver that has attached a volume to this node, or is about to.
+    pub fn other_attacher(&self) -> Result<Option<String>> {
+        let all = self.api.list("/apis/storage.k8s.io/v1/volumeattachments")?;
+        let here = all.iter().filter(|item| item["spec"]["nodeName"] == self.settings.node.as_str());
+        let mut attachers = here.map(|item| text(&item["spec"]["attacher"]));
+        Ok(attachers.find(|attacher| *attacher != self.settings.text("driver")).map(str::to_owned))
+    }
+
     pub fn attachments(&self) -> Result<Vec<Attachment>> {
         let all = self.api.list("/apis/storage.k8s.io/v1/volumeattachments")?;
         let ours = all.iter().filter(|item| item["spec"]["attacher"] == self.settings.text("driver"));

@@ -108,6 +108,9 @@ impl Servers<'_> {
     fn check_disk(&self, disk: &Disk) -> Result<()> {
         let stat = &self.inventory.stat;
         disks::check_content(disk, stat.cluster, !self.host.settings().text("diskSize").is_empty())?;
+        if disk.is_raw && matches!(disk.content, Content::Empty) && !disk.is_half_made {
+            self.check_blank_device(disk)?;
+        }
         let usage = self.host.context.with_local(async |local| Ok(disk.judge(&local.client, stat, false).await?))?;
         if let Use::Orphan(server, store) = &usage {
             // Several nodes may see one disk.
@@ -120,6 +123,21 @@ impl Servers<'_> {
         let is_being_rebuilt =
             matches!(&disk.content, Content::Store(label) if self.rebuild_marker(&label.store).is_set());
         disks::check_use(disk, &usage, is_being_rebuilt)
+    }
+
+    /// A pattern takes a blank device only if that cannot be the new volume of another storage system.
+    fn check_blank_device(&self, disk: &Disk) -> Result<()> {
+        if disks::is_named(&disks::entries(self.host.settings(), self.node), &disk.path) {
+            return Ok(());
+        }
+        let advice = "list it without `*` and `?` to use it";
+        let is_local = disks::is_local_drive(&disk.path, &crate::drives::sys_dir(&disk.path)?);
+        ensure!(is_local, "it is no local drive; {advice}");
+        // The volumes of a cloud look like local drives.
+        if let Some(driver) = self.host.objects.other_attacher()? {
+            bail!("it may be a volume that {driver} has attached to this node; {advice}");
+        }
+        Ok(())
     }
 
     fn rebuild_marker(&self, store: &[u8]) -> Marker {
