@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const TOLERANCE: Duration = Duration::from_secs(3 * 60);
 /// A larger step of the agreed time holds all expiry.
 pub const STEP_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Such a hold ends by itself when the cluster has run for so long.
+/// Below level 7, such a hold ends by itself when the cluster has run for so long.
 pub const HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A request about the clocks of the cluster's hosts.
@@ -42,7 +42,7 @@ pub struct ClockStatus {
 pub struct ClockStep {
     /// Its size; negative for a step back.
     pub seconds: i64,
-    /// How much longer the hold lasts unless an operator confirms the time.
+    /// How much longer the hold lasts unless an operator confirms the time; `u64::MAX` if it has no end.
     pub hold_seconds: u64,
 }
 
