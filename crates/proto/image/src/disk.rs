@@ -1,9 +1,10 @@
 //! Refuses what cannot be a whole disk, such as a download that was cut short.
 
 use crate::ImageError;
+use crate::superblocks::{self, number};
 
-/// The start of a disk that has its partition table, also with sectors of 4096 bytes.
-pub const TABLE_SIZE: usize = 8192;
+/// The start of a disk that has its partition table or its superblock. That of btrfs comes last.
+pub const TABLE_SIZE: usize = 68 << 10;
 const SECTOR_SIZE: u64 = 512;
 const MBR_ENTRIES: std::ops::Range<usize> = 446..510;
 /// The type of the entry that stands for a GPT.
@@ -14,9 +15,7 @@ const PROTECTIVE: u8 = 0xee;
 /// # Errors
 /// If it ends within a sector, or before its start says.
 pub fn check_whole(start: &[u8], size: u64) -> Result<(), ImageError> {
-    let by_table = end_by_table(start).map(|end| ("partition table", end));
-    let stated = by_table.or_else(|| Some(("file system", end_by_superblock(start)?)));
-    if let Some((part, end)) = stated.filter(|(_, end)| *end > size) {
+    if let Some((part, end)) = stated_end(start).filter(|(_, end)| *end > size) {
         return Err(ImageError::NotWhole(format!("it has {size} bytes, and its {part} needs {end}")));
     }
     if !size.is_multiple_of(SECTOR_SIZE) {
@@ -25,26 +24,13 @@ pub fn check_whole(start: &[u8], size: u64) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Little-endian.
-fn number(bytes: &[u8]) -> u64 {
-    bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+/// True if [`check_whole`] can tell from this `start` that a disk is truncated.
+pub fn states_size(start: &[u8]) -> bool {
+    stated_end(start).is_some()
 }
 
-/// The size of an XFS or ext4 file system that fills a disk without partitions.
-fn end_by_superblock(start: &[u8]) -> Option<u64> {
-    if let Some(xfs) = start.strip_prefix(b"XFSB") {
-        let (block_size, rest) = xfs.split_first_chunk()?;
-        return u64::from_be_bytes(*rest.first_chunk()?).checked_mul(u32::from_be_bytes(*block_size).into());
-    }
-    let ext4 = start.get(1024..2048)?;
-    let block_shift = 10 + number(&ext4[24..28]);
-    // Two bytes of magic would also match random data.
-    if ext4[56..58] != [0x53, 0xef] || block_shift > 16 {
-        return None;
-    }
-    let has_high_count = ext4[96] & 0x80 != 0;
-    let high = if has_high_count { number(&ext4[336..340]) } else { 0 };
-    (high << 32 | number(&ext4[4..8])).checked_mul(1 << block_shift)
+fn stated_end(start: &[u8]) -> Option<(&'static str, u64)> {
+    end_by_table(start).map(|end| ("partition table", end)).or_else(|| superblocks::stated_end(start))
 }
 
 fn end_by_table(start: &[u8]) -> Option<u64> {

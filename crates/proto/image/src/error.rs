@@ -56,6 +56,12 @@ pub enum ImageError {
     /// It cannot be a whole disk, for the described reason.
     #[error("this is not a whole disk: {0}; get the rest of it, or force the import")]
     NotWhole(String),
+    /// It is a stream whose truncation nothing would show.
+    #[error(
+        "this raw disk does not say how long it is, so a truncated stream would pass for it; give its size with \
+         --input-size or Content-Length, or force the import"
+    )]
+    UnknownSize,
     /// Its format was not given, and it may be a disk whose guest has written a qcow2 image to its start.
     #[error("it starts as a qcow2 image and has data beyond the end of that; choose the format raw or qcow2")]
     BeyondQcow2,

@@ -7,7 +7,8 @@ mod detect;
 mod disk;
 mod error;
 pub mod qcow2;
+mod superblocks;
 
 pub use detect::{Format, HEAD_SIZE, detect};
-pub use disk::{TABLE_SIZE, check_whole};
+pub use disk::{TABLE_SIZE, check_whole, states_size};
 pub use error::ImageError;

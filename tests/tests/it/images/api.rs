@@ -77,7 +77,7 @@ fn a_tenant_uploads_and_downloads_its_own_images_and_is_audited() {
     let volume = own.upload("name=uploaded&tag=os%3Ddebian&tag=gold&iops_limit=50", &qcow2[..]).expect(201);
     assert_eq!(volume["tags"], json!({"images": "images-a", "os": "debian", "gold": ""}));
     assert_eq!([&volume["size"], &volume["iops_limit"]], [4 * MIB, 50]);
-    own.upload("name=chunked", ureq::SendBody::from_reader(&mut &raw[..])).expect(201);
+    own.upload("name=chunked&force=true", ureq::SendBody::from_reader(&mut &raw[..])).expect(201);
     own.api.post("/volumes/chunked/snapshots", json!({"name": "s"})).expect(201);
     assert!(own.download("/volumes/uploaded/export") == raw);
     std::fs::write(desk.dir.join("out"), own.download("/volumes/chunked/export?format=qcow2&snapshot=s"))

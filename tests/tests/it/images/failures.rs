@@ -56,7 +56,7 @@ fn an_interrupted_or_killed_transfer_leaves_nothing() {
         records.into_iter().map(|record| record.key).collect()
     };
     for signal in [libc::SIGINT, libc::SIGKILL] {
-        let mut import = start(&desk, "cairn volume import - partial --tag vm=web");
+        let mut import = start(&desk, "cairn volume import - partial --tag vm=web --force");
         import.stdin.as_mut().expect("a pipe").write_all(&desk.read("disk.raw")).expect("write");
         let mut export = start(&desk, "cairn volume export whole -");
         export.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("read");
@@ -101,5 +101,10 @@ fn a_block_device_is_overwritten_only_when_asked_and_gets_the_zeros_too() {
     desk.done("cmp large old; cmp -n 1M small old");
     desk.done(&on("large", "cairn volume export to-device $d --force; cairn volume import $d from-device"));
     desk.done("cmp large disk.raw; cairn volume export from-device - | cmp - disk.raw");
+    // A write through another node leaves the time of the device's own node as it is.
+    let write = "mknod node b $(stat -c '%Hr %Lr' $d); \
+                 (while [ -e node ]; do dd if=old of=node count=1 conv=nocreat; done) >log 2>&1 &";
+    let import = "cairn volume import $d written; code=$?; rm node; wait; exit $code";
+    desk.refused(&on("large", &format!("set +e; {write} {import}")), 1, "written while it was read");
     desk.done("cairn volume delete to-device --no-trash -y; cairn volume delete from-device --no-trash -y");
 }

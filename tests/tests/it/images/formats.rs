@@ -76,7 +76,8 @@ fn a_raw_disk_of_any_size_and_content_passes_through_pipes() {
     desk.refused("cairn volume import disk.raw piped", 2, "choose its format");
     desk.refused("cairn volume import - piped < disk.raw", 1, "backing file");
     desk.refused("head -c 3M disk.raw | cairn volume import - piped --format raw --input-size 4M", 1, "truncated");
-    desk.refused("cat disk.raw | cairn volume import - piped --format raw", 1, "within a sector");
+    desk.refused("head -c 3M disk.raw | cairn volume import - piped --format raw", 1, "--input-size");
+    desk.refused("cat disk.raw | cairn volume import - piped --format raw --input-size 17825793", 1, "within a sector");
     let imported = desk.run("cat disk.raw | cairn volume import - piped --format raw --force");
     assert!(imported.code == 0 && imported.stderr.contains("padded with zeros"), "{}", imported.text());
     desk.done("cairn volume export piped - | cat > out; cairn volume delete piped --no-trash -y");

@@ -9,7 +9,7 @@ use crate::arrivals::{self, Place};
 use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, plans, volumes};
 use cairn_image::qcow2::{Header, Reader, Source, check_nothing_follows};
-use cairn_image::{Format, TABLE_SIZE, check_whole, detect};
+use cairn_image::{Format, ImageError, TABLE_SIZE, check_whole, detect, states_size};
 use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
 use cairn_wire::mds::MdsError;
@@ -279,7 +279,10 @@ impl Importer<'_> {
         let size = input.size();
         match (format, input.0) {
             (Format::Raw, Kind::File(file)) => self.copy_file(file, volume).await,
-            (Format::Raw, Kind::Stream(stream)) => {
+            (Format::Raw, Kind::Stream(mut stream)) => {
+                if size.is_none() && !self.request.is_forced && !states_size(&stream.peek(TABLE_SIZE).await?) {
+                    return Err(ImageError::UnknownSize.into());
+                }
                 let (start, size) = self.copy_stream(stream, size, volume, "importing").await?;
                 self.request.check_whole(&start, size).map(|()| size)
             }
@@ -344,9 +347,13 @@ impl Importer<'_> {
         let mut reader = Reader::open(source).await?;
         let mut filler = Filler::open(self.local, volume).await?;
         let size = reader.disk_size();
+        let mut start = vec![0; TABLE_SIZE];
         while let Some((offset, bytes)) = reader.next().await? {
-            if offset == 0 {
-                self.request.check_whole(bytes, size)?;
+            if offset < TABLE_SIZE as u64 {
+                let rest = &mut start[offset as usize..];
+                let len = rest.len().min(bytes.len());
+                rest[..len].copy_from_slice(&bytes[..len]);
+                self.request.check_whole(&start, size)?;
             }
             filler.write(offset, bytes).await?;
             (self.on_progress)(Progress { step: "importing", done: offset, total: Some(size) });

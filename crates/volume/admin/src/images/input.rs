@@ -48,10 +48,7 @@ impl Input {
     pub(super) async fn head(&mut self) -> Result<Vec<u8>> {
         match &mut self.0 {
             Kind::File(file) => file.read(0, file.size.min(HEAD_SIZE as u64) as usize).await,
-            Kind::Stream(stream) => {
-                stream.head = stream.read(HEAD_SIZE).await?;
-                Ok(stream.head.clone())
-            }
+            Kind::Stream(stream) => stream.peek(HEAD_SIZE).await,
         }
     }
 
@@ -76,12 +73,18 @@ fn check_size(found: u64, expected: Option<u64>) -> io::Result<()> {
 pub(super) struct Stream {
     reader: Box<dyn AsyncRead + Unpin>,
     size: Option<u64>,
-    /// What [`Input::head`] has read, until it is read again.
+    /// What [`Stream::peek`] has read, until it is read again.
     head: Vec<u8>,
     received: u64,
 }
 
 impl Stream {
+    /// The first `len` bytes, which the next read returns again. That must not be shorter.
+    pub(super) async fn peek(&mut self, len: usize) -> Result<Vec<u8>> {
+        self.head = self.read(len).await?;
+        Ok(self.head.clone())
+    }
+
     /// The next `len` bytes. There are fewer only at the end.
     pub(super) async fn read(&mut self, len: usize) -> Result<Vec<u8>> {
         let mut bytes = std::mem::take(&mut self.head);

@@ -20,7 +20,7 @@ const CHANGES: [i64; 2] = [1, 3];
 /// Keeps QEMU and mounts away from an image, and notices other writers.
 pub(super) struct Unwritten {
     file: Arc<File>,
-    state: [i64; 3],
+    state: State,
     _exclusive: Option<File>,
 }
 
@@ -73,7 +73,33 @@ fn backs_writable_loop_device(file: &File) -> bool {
     })
 }
 
-fn state_of(file: &File) -> Result<[i64; 3]> {
+#[derive(PartialEq)]
+struct State {
+    size: u64,
+    modified: (i64, i64),
+    /// The sectors that were written to a block device, and those that were discarded.
+    changed_sectors: Option<(u64, u64)>,
+}
+
+fn state_of(file: &File) -> Result<State> {
+    // Until they are written back, cached writes do not count for a device, and pages of a memory map can change
+    // without a new time. Whatever cannot be synced has none.
+    let _ = file.sync_data();
     let metadata = file.metadata().map_err(ImageTransferError::Read)?;
-    Ok([metadata.size().cast_signed(), metadata.mtime(), metadata.mtime_nsec()])
+    let is_device = metadata.file_type().is_block_device();
+    Ok(State {
+        size: metadata.size(),
+        modified: (metadata.mtime(), metadata.mtime_nsec()),
+        changed_sectors: if is_device { changed_sectors(metadata.rdev()) } else { None },
+    })
+}
+
+/// Source: Linux, `Documentation/block/stat.rst`.
+fn changed_sectors(device: u64) -> Option<(u64, u64)> {
+    const WRITE_SECTORS: usize = 6;
+    const DISCARD_SECTORS: usize = 13;
+    let path = format!("/sys/dev/block/{}:{}/stat", libc::major(device), libc::minor(device));
+    let stat = std::fs::read_to_string(path).ok()?;
+    let field = |index: usize| stat.split_whitespace().nth(index)?.parse::<u64>().ok();
+    field(WRITE_SECTORS).zip(field(DISCARD_SECTORS))
 }
