@@ -61,6 +61,8 @@ fn odd_keys_are_stored_listed_read_and_shared(api: &Api, s3: &S3) {
     let part = api.with_header("range", "bytes=1-2").get(&object("100%", ""));
     assert_eq!((part.status, &*part.text, part.header("content-range")), (206, "00", "bytes 1-2/4"));
     upload(api, "a+b", "&overwrite=false", "new").expect_problem(409, "exists");
+    assert!(upload(api, "a+b", "", "new").expect_problem(409, "exists").contains("overwrite=true"));
+    upload(api, "a+b", "&overwrite=true", "new").expect(201);
     api.delete(&object("a+b", "&versionId=null")).expect_problem(400, "invalid");
     for key in ODD_KEYS {
         api.delete(&object(key, "")).expect(204);

@@ -8,7 +8,7 @@ use crate::ops::{multipart, write};
 use crate::request::body::Payload;
 use bytes::Bytes;
 use cairn_objects::Error;
-use cairn_objects::model::{Usage, Which};
+use cairn_objects::model::{Usage, Versioning, Which};
 use futures::{AsyncRead, AsyncReadExt};
 use hyper::header::HeaderValue;
 use s3s::dto::*;
@@ -34,8 +34,8 @@ pub struct NewObject {
     pub size: Option<u64>,
     /// The media type with which gateways send it.
     pub content_type: Option<String>,
-    /// It may replace an object with this key.
-    pub overwrite: bool,
+    /// Whether it may replace an object with this key. By default it may if a version keeps that one.
+    pub overwrite: Option<bool>,
 }
 
 /// An object that was stored.
@@ -82,12 +82,21 @@ impl BucketAccess {
         }
         let bucket = call.writable(&self.bucket, &new.key, "PutObject").await?;
         admit_to_quota(&call, &bucket, "", Usage { objects: 1, bytes: size }).await?.cancel();
-        if !new.overwrite {
-            // This catches an object that is written meanwhile.
-            set(&mut call.headers, "if-none-match", "*");
-            match self.objects.get(&bucket, &new.key, Which::Latest, false).await {
+        if new.overwrite.unwrap_or(bucket.versioning == Versioning::Enabled) {
+            return Ok(call);
+        }
+        // This catches an object that is written meanwhile.
+        set(&mut call.headers, "if-none-match", "*");
+        match self.objects.get(&bucket, &new.key, Which::Latest, false).await {
+            Ok(found) if !found.object.is_delete_marker => return Err(DirectError::Exists),
+            Ok(_) | Err(Error::NoSuchKey) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // While versioning is suspended, an upload also replaces a null version that a delete marker hides.
+        if bucket.versioning == Versioning::Suspended {
+            match self.objects.get(&bucket, &new.key, Which::Null, false).await {
                 Ok(found) if !found.object.is_delete_marker => return Err(DirectError::Exists),
-                Ok(_) | Err(Error::NoSuchKey) => {}
+                Ok(_) | Err(Error::NoSuchKey | Error::NoSuchVersion) => {}
                 Err(error) => return Err(error.into()),
             }
         }

@@ -169,7 +169,7 @@ struct UploadQuery {
     key: String,
     /// The media type with which the gateways send it.
     media_type: Option<String>,
-    /// False refuses a key that has an object. Default: true.
+    /// Whether it may replace an object. Default: only if versioning is enabled, so that the old one is kept.
     overwrite: Option<bool>,
     /// Stores nothing, and only checks that an object of this many bytes would be accepted.
     dry_run_size: Option<u64>,
@@ -269,12 +269,17 @@ async fn upload_s3_object(
     }
     let size = dry_run_size.or(text(header::CONTENT_LENGTH).parse().ok());
     let _permit = admit(&parts)?;
-    let new = NewObject { key, size, content_type: media_type, overwrite: overwrite != Some(false) };
+    let new = NewObject { key, size, content_type: media_type, overwrite };
+    let advise = |error: DirectError| match error {
+        DirectError::Exists => Problem::exists(format!("{error}; replace it with overwrite=true")),
+        other => other.into(),
+    };
     if dry_run_size.is_some() {
-        bucket.access.check_upload(&new).await?;
+        bucket.access.check_upload(&new).await.map_err(advise)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    Ok((StatusCode::CREATED, Json(bucket.access.upload(new, Box::pin(upload.into_reader())).await?)).into_response())
+    let stored = bucket.access.upload(new, Box::pin(upload.into_reader())).await.map_err(advise)?;
+    Ok((StatusCode::CREATED, Json(stored)).into_response())
 }
 
 /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.

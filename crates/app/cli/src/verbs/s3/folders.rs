@@ -161,7 +161,7 @@ pub fn upload(
         for path in &files {
             let key = format!("{prefix}{}", path.display());
             let content_type = content_type.or_else(|| media_type(path)).map(str::to_owned);
-            let new = NewObject { key: key.clone(), size: None, content_type, overwrite };
+            let new = NewObject { key: key.clone(), size: None, content_type, overwrite: Some(overwrite) };
             tally.add(key, store(&it, new, directory, path).await)?;
         }
         Ok(tally)

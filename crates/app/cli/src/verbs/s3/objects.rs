@@ -195,7 +195,8 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
                 bail!("{} is a directory; upload it with --recursive", file.display());
             }
             let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
-            let new = NewObject { key: key.clone(), size, content_type: content_type.clone(), overwrite: *overwrite };
+            let new =
+                NewObject { key: key.clone(), size, content_type: content_type.clone(), overwrite: Some(*overwrite) };
             let stored = with_bucket(context, bucket, async |it| match it.upload(new, input).await {
                 Err(error @ DirectError::Exists) => {
                     Err(coded(Code::Exists, format!("{error}; replace it with --overwrite")))
