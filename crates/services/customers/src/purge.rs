@@ -116,9 +116,19 @@ impl Plan {
         Ok(plan)
     }
 
-    pub fn dry_run(self) -> Outcome {
-        let destroyed = self.things.iter().map(Thing::item).collect();
-        Outcome { destroyed, failed: [self.obstacles, self.unreachable].concat(), beyond_reach: self.beyond_reach }
+    /// `objects` is this process as a guest of the S3 store.
+    #[boxed]
+    pub async fn dry_run(self, objects: &Objects) -> Outcome {
+        let failed = [self.obstacles, self.unreachable].concat();
+        let mut outcome = Outcome { destroyed: Vec::new(), failed, beyond_reach: self.beyond_reach };
+        for thing in &self.things {
+            let result = match thing {
+                Thing::Bucket { name, .. } => access(objects, name).check_unlocked().await,
+                _ => Ok(()),
+            };
+            outcome.record(thing, result.map_err(|error| Error::Refused(error.to_string())));
+        }
+        outcome
     }
 
     async fn obstacles_of(&self, local: &Local, info: &VolumeInfo) -> Result<Vec<String>> {
@@ -214,8 +224,7 @@ impl Plan {
                 if catalog(local).refresh().await?.settings().await?.reserves(name) {
                     catalog(local).remove_website_host(name).await?;
                 }
-                let access = BucketAccess::new(objects.clone(), name.clone(), Ipv4Addr::LOCALHOST.into(), true);
-                access
+                access(objects, name)
                     .delete_bucket(Some(id), Consent::Given)
                     .await
                     .map_err(|error| Error::Refused(error.to_string()))?;
@@ -310,6 +319,10 @@ impl Outcome {
             _ => self.destroyed.push(item),
         }
     }
+}
+
+fn access(objects: &Objects, bucket: &str) -> BucketAccess {
+    BucketAccess::new(objects.clone(), bucket.to_owned(), Ipv4Addr::LOCALHOST.into(), true)
 }
 
 async fn delete_from_target(local: &Local, backups: &[OwnedBackup]) -> Result<()> {

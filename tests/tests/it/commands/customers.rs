@@ -74,4 +74,11 @@ pub(super) fn a_purge_ends_one_customer_and_nothing_of_another(scene: &Scene) {
 
     scene.done("project create goes --directory /goes");
     assert_eq!(kinds(&scene.json("project show goes")["holdings"]["items"]), "directory");
+
+    scene.done(
+        "s3 bucket set-versioning stays-logs enabled; \
+         s3 bucket set-object-lock stays-logs --mode governance --days 1 --yes; s3 object upload stays-logs b %/data",
+    );
+    let failed = scene.api.delete("/projects/stays?purge=true&dry_run=true").expect(200)["failed"].to_string();
+    assert!(failed.contains("bucket stays-logs: a retention or a legal hold"), "{failed}");
 }

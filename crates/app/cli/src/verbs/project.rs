@@ -187,10 +187,13 @@ pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
 }
 
 fn purge(context: &Context, name: &str, is_dry_run: bool, yes: bool) -> Result<Report> {
+    let config = context.client_config(SessionKind::Client, "command line")?;
     let outcome = if is_dry_run {
-        context.with_local(async |local| Ok(Plan::new(local, name).await?.dry_run()))?
+        context.with_local(async |local| {
+            let plan = Plan::new(local, name).await?;
+            Ok(plan.dry_run(&Node::guest(local, &config).await?).await)
+        })?
     } else {
-        let config = context.client_config(SessionKind::Client, "command line")?;
         crate::confirm::with_consent(yes, |consent| {
             context.with_local(async |local| {
                 let plan = Plan::new(local, name).await?;

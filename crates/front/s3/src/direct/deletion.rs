@@ -43,6 +43,20 @@ impl BucketAccess {
         if has_lock { self.empty_and_delete(&bucket).await } else { self.purge(&bucket).await }
     }
 
+    /// Fails if object lock would keep [`BucketAccess::delete_bucket`] from deleting it.
+    pub async fn check_unlocked(&self) -> Result {
+        let catalog = self.objects.catalog();
+        let found = catalog.refresh().await?.bucket(&self.bucket).await?;
+        let Some(bucket) = found.filter(|it| documents::has::<ObjectLockConfiguration>(it)) else { return Ok(()) };
+        if self.objects.find_gateway().await? {
+            self.refuse_if_locked(&bucket, "").await
+        } else if catalog.status().await?.shards == 0 {
+            Ok(())
+        } else {
+            Err(DirectError::NoGateway)
+        }
+    }
+
     /// The shards free the objects later, and look at no lock.
     async fn purge(&self, bucket: &Bucket) -> Result {
         let is_deleted = self.objects.catalog().delete_bucket_as_read(bucket).await?;

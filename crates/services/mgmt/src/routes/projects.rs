@@ -134,7 +134,8 @@ async fn delete_project(
     Confirm(consent): Confirm,
 ) -> ApiResult<Response> {
     if query.dry_run == Some(true) {
-        let outcome = app.run(async move |local| Ok(Plan::new(&local, &name).await?.dry_run())).await?;
+        let objects = app.s3.objects(&app).await?;
+        let outcome = app.run(async move |local| Ok(Plan::new(&local, &name).await?.dry_run(&objects).await)).await?;
         return Ok(Json(outcome).into_response());
     }
     if query.purge != Some(true) {
