@@ -1,4 +1,5 @@
-//! The access log: a line of JSON for each request, in a file on the gateway's host. No request waits for it.
+//! The access log: a line of JSON for each request, in a file on the gateway's host. No request waits for it,
+//! but requests are refused while too many lines do.
 
 use super::{Exchange, lock};
 use crate::call::{Peer, header};
@@ -16,12 +17,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Lines that wait for the disk; further ones are dropped and counted.
+/// Lines that wait for the disk; further requests are refused.
 const BUFFER_SIZE_MAX: usize = 16 << 20;
 const FILE_SIZE_MAX: u64 = 256 << 20;
 const OLD_FILES_MAX: u32 = 3;
 const FIELD_SIZE_MAX: usize = 1024;
 const WRITE_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// What remains needs no escape in JSON or on a terminal.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b'%');
 /// Any other parameter may hold a signature, a token or a customer's key.
@@ -34,8 +36,8 @@ const SEPARATORS: [&str; 7] = ["?", "&", "&amp;", "%3f", "%26", "%253f", "%2526"
 #[derive(Default)]
 struct Buffer {
     text: String,
-    lines: u64,
-    lost_lines: u64,
+    /// Also counts the lines that are being written.
+    unwritten_size: usize,
 }
 
 pub struct AccessLog {
@@ -145,8 +147,19 @@ impl Entry {
 impl AccessLog {
     /// The file is created with the first line.
     pub fn new(path: PathBuf) -> Arc<Self> {
-        let duty = Duty::new("s3-access-log", "lines of the access log are lost", Backoff::fixed(WRITE_PAUSE));
+        let duty = Duty::new("s3-access-log", "could not write the access log", Backoff::fixed(WRITE_PAUSE));
         Arc::new(Self { path, buffer: Mutex::default(), has_lines: Notify::new(), writing: Mutex::default(), duty })
+    }
+
+    /// Refuses a request whose line could not be kept.
+    pub fn admit(&self) -> crate::error::Result {
+        if lock(&self.buffer).unwritten_size < BUFFER_SIZE_MAX {
+            return Ok(());
+        }
+        Err(fail!(
+            ServiceUnavailable,
+            "the gateway cannot write its access log; free space on its disk, or run `cairn s3 set --access-log off`"
+        ))
     }
 
     pub fn begin(self: &Arc<Self>, request: &Parts, peer: Peer, bucket: &str, key: &str) -> Entry {
@@ -175,12 +188,8 @@ impl AccessLog {
 
     fn push(&self, line: &str) {
         let mut buffer = lock(&self.buffer);
-        if buffer.text.len() < BUFFER_SIZE_MAX {
-            buffer.text += line;
-            buffer.lines += 1;
-        } else {
-            buffer.lost_lines += 1;
-        }
+        buffer.text += line;
+        buffer.unwritten_size += line.len();
         self.has_lines.notify_one();
     }
 
@@ -188,28 +197,37 @@ impl AccessLog {
     pub async fn run(self: Arc<Self>) {
         loop {
             self.has_lines.notified().await;
-            self.flush().await;
+            while !self.flush().await {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             tokio::time::sleep(WRITE_PAUSE).await;
         }
     }
 
-    pub async fn flush(self: &Arc<Self>) {
+    /// Returns false if lines are left.
+    pub async fn flush(self: &Arc<Self>) -> bool {
         let _step = self.duty.begin_step();
         let log = Arc::clone(self);
         let outcome = tokio::task::spawn_blocking(move || log.write_buffer(FILE_SIZE_MAX)).await;
-        self.duty.note(&self.path.to_string_lossy(), &outcome.map_err(io::Error::other).flatten());
+        let outcome = outcome.map_err(io::Error::other).flatten();
+        self.duty.note(&self.path.to_string_lossy(), &outcome);
+        outcome.is_ok()
     }
 
     fn write_buffer(&self, file_size_max: u64) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        let Buffer { mut text, lines, lost_lines } = std::mem::take(&mut *lock(&self.buffer));
-        if lost_lines > 0 {
-            text += &format!("{{\"time\":\"{}\",\"lost_lines\":{lost_lines}}}\n", time());
-        }
+        let text = std::mem::take(&mut lock(&self.buffer).text);
         if text.is_empty() {
             return Ok(());
         }
-        append(&self.path, &text, file_size_max).inspect_err(|_| lock(&self.buffer).lost_lines += lines + lost_lines)
+        let outcome = append(&self.path, &text, file_size_max);
+        let mut buffer = lock(&self.buffer);
+        if outcome.is_ok() {
+            buffer.unwritten_size -= text.len();
+        } else {
+            buffer.text = text + &buffer.text;
+        }
+        outcome
     }
 }
 
@@ -249,17 +267,21 @@ mod tests {
     }
 
     #[test]
-    fn lost_lines_are_counted_in_the_log_and_old_files_are_bounded() {
+    fn lines_wait_for_their_disk_and_old_files_are_bounded() {
         let dir = std::env::temp_dir().join(cairn_types::hex::encode(&cairn_env_real::random_bytes::<8>()));
         let log = AccessLog::new(dir.join("access.log"));
         fs::write(&dir, "in the way").unwrap();
-        for _ in 0..2 {
-            log.push("lost\n");
+        let lines = ["first\n".to_owned(), "x".repeat(BUFFER_SIZE_MAX)];
+        for line in &lines {
+            log.admit().unwrap();
+            log.push(line);
             log.write_buffer(1).unwrap_err();
         }
+        log.admit().unwrap_err();
         fs::remove_file(&dir).unwrap();
         log.write_buffer(1).unwrap();
-        assert!(fs::read_to_string(&log.path).unwrap().ends_with("\"lost_lines\":2}\n"));
+        log.admit().unwrap();
+        assert!(fs::read_to_string(&log.path).unwrap() == lines.concat());
         for number in 0..6 {
             log.push(&number.to_string());
             log.write_buffer(1).unwrap();

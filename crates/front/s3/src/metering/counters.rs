@@ -14,8 +14,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// A killed gateway loses the counts of this time.
-const FLUSH_PERIOD: Duration = Duration::from_secs(20);
+/// A killed gateway loses the counts of one period. That grows by the minimum for each [`ACCOUNTS_PER_PERIOD`], which
+/// bounds the load on the metadata servers.
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+const PERIOD_MAX: Duration = Duration::from_secs(20);
+const ACCOUNTS_PER_PERIOD: usize = 16;
 
 /// The traffic of one user in one bucket.
 pub struct Counters {
@@ -37,6 +40,10 @@ pub struct Accounts(Mutex<BTreeMap<AccountKey, Arc<Counters>>>);
 
 fn now() -> Timestamp {
     Timestamp::from_millis(clock::present_ms())
+}
+
+fn period_for(accounts: usize) -> Duration {
+    (PERIOD_MIN * accounts.div_ceil(ACCOUNTS_PER_PERIOD) as u32).clamp(PERIOD_MIN, PERIOD_MAX)
 }
 
 impl Accounts {
@@ -62,13 +69,15 @@ impl Accounts {
 
     /// Flushes periodically, at the end of a month, and once more after `stop`.
     pub async fn run(self: Arc<Self>, objects: Objects, mut stop: oneshot::Receiver<()>) {
-        let duty = Duty::new("s3-traffic", "could not record the traffic for billing", Backoff::fixed(FLUSH_PERIOD));
+        let duty = Duty::new("s3-traffic", "could not record the traffic for billing", Backoff::fixed(PERIOD_MAX));
         let mut writer = TrafficWriter::new(objects.catalog().handle().store());
         let mut is_stopping = false;
         let mut month = Month::of(now());
         let mut ended_months = Vec::new();
+        let mut period = PERIOD_MIN;
         while !is_stopping {
-            is_stopping = timeout(FLUSH_PERIOD.min(month.end().saturating_since(now())), &mut stop).await.is_ok();
+            is_stopping = timeout(period.min(month.end().saturating_since(now())), &mut stop).await.is_ok();
+            period = period_for(lock(&self.0).len());
             let present_month = Month::of(now());
             if present_month != month {
                 // Set aside, so that a flush that fails cannot carry them into the next month.
@@ -101,6 +110,11 @@ impl Accounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counts_are_saved_each_second_unless_there_are_many() {
+        assert_eq!([0, 16, 17, 100_000].map(|accounts| period_for(accounts).as_secs()), [1, 1, 2, 20]);
+    }
 
     #[test]
     fn a_long_download_is_counted_as_it_goes_and_each_byte_once() {
