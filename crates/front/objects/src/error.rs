@@ -46,6 +46,11 @@ pub enum Error {
     /// The request was not carried out.
     #[error("the shard has been split")]
     Split,
+    #[error(
+        "the bucket takes no changes, because its webhook is too far behind; repair that, or delete its notification \
+         rules and with them the waiting events"
+    )]
+    LogFull,
 }
 
 impl Error {

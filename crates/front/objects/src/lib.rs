@@ -31,6 +31,7 @@ pub mod protocol;
 pub mod quota;
 pub mod rates;
 mod recency;
+mod removals;
 mod scheme;
 mod shard;
 mod shard_map;

@@ -3,6 +3,7 @@
 use crate::body::{Body, BodyWriter, InUse};
 use crate::catalog::{Bucket, Catalog, NewStore, SHARDS_MAX};
 use crate::encryption::Cipher;
+use crate::feeds::ChangeKind;
 use crate::feeds::keeper::Board;
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
 use crate::protocol::{Blob, Call, KeyRequest, Outcome, Reply, Request, Target};
@@ -17,7 +18,6 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-const RENEW_LEVEL: Level = Level(7);
 /// How often a request starts over because a bucket is deleted and written at the same time, or shards split.
 const ATTEMPTS_MAX: usize = 8;
 /// The sum of the pieces on their way to a shard. They outlive their clients while a shard stalls.
@@ -33,7 +33,7 @@ pub(crate) struct Shared {
     defaults: Option<NewStore>,
     is_created: OnceCell<()>,
     /// Set once the cluster has reached [`RENEW_LEVEL`]. A level never falls.
-    renews: AtomicBool,
+    has_level_7: AtomicBool,
     /// As last read. A shard says when it is out of date.
     map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
@@ -89,7 +89,7 @@ impl Objects {
             gateway,
             defaults,
             is_created,
-            renews: AtomicBool::new(false),
+            has_level_7: AtomicBool::new(false),
             map,
             sending,
             in_use: InUse::default(),
@@ -127,7 +127,7 @@ impl Objects {
         }
     }
 
-    async fn read_map(&self) -> Result<ShardMap, Error> {
+    pub(crate) async fn read_map(&self) -> Result<ShardMap, Error> {
         let map = self.catalog().layout().await?.ok_or(Error::NoSuchBucket)?.map();
         *lock(&self.0.map) = Some(map);
         Ok(map)
@@ -276,17 +276,23 @@ impl Objects {
         body: Body,
         object: Object,
         condition: Condition,
+        kind: ChangeKind,
     ) -> Result<Object, Error> {
         let object = Box::new(Object { body: body.blob.body, size: body.size, ..object });
-        object_of(self.on_key(bucket, key, KeyRequest::Put { object, condition }, Some(body)).await?)
+        let request = if kind != ChangeKind::Put && self.has_level_7().await? {
+            KeyRequest::PutAs { object, condition, kind }
+        } else {
+            KeyRequest::Put { object, condition }
+        };
+        object_of(self.on_key(bucket, key, request, Some(body)).await?)
     }
 
-    /// False during an upgrade, while a shard's gateway may not know [`Objects::renew`].
-    pub async fn can_renew(&self) -> Result<bool, Error> {
-        if !self.0.renews.load(Relaxed) && self.catalog().handle().ask(ask::Levels).await?.cluster >= RENEW_LEVEL {
-            self.0.renews.store(true, Relaxed);
+    /// False during an upgrade, while a shard's gateway may not know the newer requests, such as [`Objects::renew`].
+    pub async fn has_level_7(&self) -> Result<bool, Error> {
+        if !self.0.has_level_7.load(Relaxed) && self.catalog().handle().ask(ask::Levels).await?.cluster >= Level(7) {
+            self.0.has_level_7.store(true, Relaxed);
         }
-        Ok(self.0.renews.load(Relaxed))
+        Ok(self.0.has_level_7.load(Relaxed))
     }
 
     /// As [`Objects::put`] with the body of the null version, which it replaces. That must be the latest.

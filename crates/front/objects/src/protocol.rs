@@ -1,6 +1,6 @@
 //! Requests to a shard and their replies. They are sent with postcard: structs are frozen, enums grow at the end.
 
-use crate::feeds::{Batch, Receipt, ReplicationState};
+use crate::feeds::{Batch, ChangeKind, Receipt, ReplicationState};
 use crate::listing::{Entry, Kind};
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Versioning, Which};
 use cairn_env::Buf;
@@ -146,6 +146,12 @@ pub enum KeyRequest {
         endpoints: Vec<String>,
         modified_ms: u64,
     },
+    /// As `Put`, and logged as this kind of change. It needs level 7.
+    PutAs {
+        object: Box<Object>,
+        condition: Condition,
+        kind: ChangeKind,
+    },
 }
 
 /// What a consumer asks of the log of a bucket.
@@ -200,6 +206,10 @@ pub enum Request {
         bucket: u64,
         endpoint: String,
         request: LogRequest,
+    },
+    /// It needs level 7.
+    RemovalMark {
+        bucket: u64,
     },
 }
 
@@ -277,6 +287,7 @@ pub enum Reply {
     /// A consumer has to wait until the one in this shard has reached this number.
     Waits(u16, u64),
     ReplicationState(ReplicationState),
+    RemovalMark(u64),
 }
 
 /// A reply and its data.

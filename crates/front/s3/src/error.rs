@@ -70,6 +70,7 @@ impl From<Error> for Failure {
             Error::NoSuchUpload => S3ErrorCode::NoSuchUpload,
             Error::InvalidPart => S3ErrorCode::InvalidPart,
             Error::PreconditionFailed => S3ErrorCode::PreconditionFailed,
+            Error::LogFull => S3ErrorCode::ServiceUnavailable,
             Error::Locked => S3ErrorCode::AccessDenied,
             Error::BucketClosed | Error::Conflict => S3ErrorCode::OperationAborted,
             Error::BucketNotEmpty => S3ErrorCode::BucketNotEmpty,

@@ -85,10 +85,12 @@ impl Access {
 
 /// What a failure of the S3 store means for a job. It is no damage of a backup.
 pub(crate) fn of_store(error: cairn_objects::Error, subject: &str) -> Error {
-    use cairn_objects::Error::{BodyExpired, BucketClosed, Interrupted, NoSpace, NotOwner, Split, Unavailable};
+    use cairn_objects::Error::{
+        BodyExpired, BucketClosed, Interrupted, LogFull, NoSpace, NotOwner, Split, Unavailable,
+    };
     let text = format!("{subject}: {error}");
     match error {
-        NotOwner(_) | Interrupted(_) | Unavailable(_) | NoSpace | BodyExpired | BucketClosed | Split => {
+        NotOwner(_) | Interrupted(_) | Unavailable(_) | NoSpace | BodyExpired | BucketClosed | Split | LogFull => {
             Error::Waiting(text)
         }
         _ => Error::refused(text),

@@ -15,6 +15,8 @@ pub(crate) fn message(bucket: &Bucket, rules: &[Rule], number: u64, change: &Cha
     let rule = rules.iter().find(|rule| rule.announces(&change.key, change.kind))?;
     let name = match change.kind {
         ChangeKind::Put => "ObjectCreated:Put",
+        ChangeKind::Copied => "ObjectCreated:Copy",
+        ChangeKind::Posted => "ObjectCreated:Post",
         ChangeKind::Completed => "ObjectCreated:CompleteMultipartUpload",
         ChangeKind::Deleted | ChangeKind::VersionDeleted => "ObjectRemoved:Delete",
         ChangeKind::Marker => "ObjectRemoved:DeleteMarkerCreated",
@@ -54,12 +56,6 @@ pub(crate) fn message(bucket: &Bucket, rules: &[Rule], number: u64, change: &Cha
     }]}))
 }
 
-/// Tells of dropped changes, in the form of Amazon's test message.
-pub(crate) fn gap(bucket: &Bucket, count: u64) -> Value {
-    let time = time_text(cairn_objects::clock::present_ms());
-    json!({"Service": "Cairn", "Event": "s3:EventsLost", "Time": time, "Bucket": bucket.name, "Count": count})
-}
-
 pub(crate) async fn post(client: &Client, message: Value) -> Result<(), Failure> {
     let mut request = ureq::http::Request::post(client.url.as_str()).header("content-type", "application/json");
     if let Some(token) = &client.endpoint.secret {
@@ -92,6 +88,8 @@ mod tests {
         let object = json!({"key": "a/red+flower%2B%C3%A9.jpg", "sequencer": "00000000000000AB", "size": 3,
             "eTag": "e", "versionId": "0000000000000009"});
         assert_eq!(record["s3"]["object"], object);
+        assert_eq!(of(ChangeKind::Copied, "a.jpg").unwrap()["Records"][0]["eventName"], "ObjectCreated:Copy");
+        assert_eq!(of(ChangeKind::Posted, "a.jpg").unwrap()["Records"][0]["eventName"], "ObjectCreated:Post");
         assert_eq!(of(ChangeKind::Put, "a.png"), None);
         assert_eq!(of(ChangeKind::Deleted, "a.jpg"), None);
         assert_eq!(of(ChangeKind::Compare, "a.jpg"), None);

@@ -76,7 +76,7 @@ impl Replicator<'_> {
         if !self.rules.iter().any(|rule| rule.has_key(key)) {
             return Ok(());
         }
-        let is_new = matches!(kind, ChangeKind::Put | ChangeKind::Completed);
+        let is_new = kind.is_creation();
         let which = match kind {
             ChangeKind::Deleted | ChangeKind::Marker => return self.delete(change, *sequence).await,
             _ if !is_new => Which::Latest,

@@ -103,17 +103,13 @@ impl Sender {
     async fn send_batch(&self) -> Result<usize, Failure> {
         let mut permit = self.client.batches.acquire().await.ok();
         let Some(batch) = self.objects.take_changes(&self.feed).await? else { return Ok(0) };
-        if batch.changes.is_empty() && batch.lost == 0 && batch.sweep.is_none() {
+        if batch.changes.is_empty() && batch.sweep.is_none() {
             return Ok(0);
         }
         if !self.has_present_rules().await? {
             return Ok(0);
         }
-        if batch.lost > 0 {
-            events::post(&self.client, events::gap(&self.bucket, batch.lost)).await?;
-        }
-        let mut receipt =
-            Receipt { end: batch.first + batch.changes.len() as u64, lost: batch.lost, ..Receipt::default() };
+        let mut receipt = Receipt { end: batch.first + batch.changes.len() as u64, ..Receipt::default() };
         for (key, lane) in self.send_changes(&batch, &mut permit).await {
             if self.is_replication() {
                 receipt.doubted.extend(lane.is_doubted.then(|| key.clone()));

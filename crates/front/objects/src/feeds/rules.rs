@@ -31,14 +31,14 @@ const FEEDS_MAX: usize = 8;
 const DOCUMENT_SIZE_MAX: usize = 32 << 10;
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
-/// The events that a rule can name. A shard cannot tell a copy or a form from a PUT.
+/// The events that a rule can name.
 const EVENTS: [(&str, &[ChangeKind]); 11] = {
     use ChangeKind::*;
     [
-        ("s3:ObjectCreated:*", &[Put, Completed]),
+        ("s3:ObjectCreated:*", &[Put, Posted, Copied, Completed]),
         ("s3:ObjectCreated:Put", &[Put]),
-        ("s3:ObjectCreated:Post", &[Put]),
-        ("s3:ObjectCreated:Copy", &[Put]),
+        ("s3:ObjectCreated:Post", &[Posted]),
+        ("s3:ObjectCreated:Copy", &[Copied]),
         ("s3:ObjectCreated:CompleteMultipartUpload", &[Completed]),
         ("s3:ObjectRemoved:*", &[Deleted, VersionDeleted, Marker]),
         ("s3:ObjectRemoved:Delete", &[Deleted, VersionDeleted]),

@@ -20,7 +20,7 @@ pub struct Backlog {
     /// The time of the oldest change that is not sent.
     pub oldest_ms: Option<u64>,
     pub is_comparing: bool,
-    /// Changes were dropped from the log, and that has not been made up for or announced yet.
+    /// Its log is full. A replication then compares both buckets, and a webhook stops the changes of its bucket.
     pub is_overrun: bool,
     pub refused: u64,
     /// One of the refused keys, with the reason.

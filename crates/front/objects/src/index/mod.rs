@@ -17,6 +17,7 @@ mod worker;
 pub use file::Device;
 pub use worker::Worker;
 
+use crate::removals::Removals;
 use crate::shard::split::Watch;
 use crate::{Error, keys};
 use bytes::Bytes;
@@ -60,6 +61,9 @@ pub struct Index {
     deferred: Deferred,
     filter: Filter,
     pub(crate) watch: Watch,
+    pub(crate) removals: Removals,
+    /// The buckets that take no changes until their webhooks have caught up.
+    pub(crate) full_logs: BTreeSet<u64>,
     /// The changes since the last commit, each with the entry of the overlay that it replaced.
     undo: Vec<(Bytes, Option<Option<Bytes>>)>,
     /// New at each checkpoint. Old records, and object data within them, cannot pass for valid records.
@@ -167,6 +171,8 @@ impl Index {
             deferred,
             filter: Filter::default(),
             watch: Watch::default(),
+            removals: Removals::default(),
+            full_logs: BTreeSet::new(),
             undo: Vec::new(),
             salt,
             log_len,

@@ -47,9 +47,18 @@ fn is_about_keys(request: &Request) -> bool {
 
 /// True for a request that stores something new. Changes of tags and retention may be what allows a deletion.
 fn adds(request: &Request) -> bool {
-    use KeyRequest::{CreateUpload, Import, Put, PutPart, Renew, Reserve};
+    use KeyRequest::{CreateUpload, Import, Put, PutAs, PutPart, Renew, Reserve};
     let Request::Key(_, request) = request else { return false };
-    matches!(request, Put { .. } | CreateUpload { .. } | PutPart { .. } | Reserve { .. } | Import { .. } | Renew { .. })
+    matches!(
+        request,
+        Put { .. }
+            | PutAs { .. }
+            | CreateUpload { .. }
+            | PutPart { .. }
+            | Reserve { .. }
+            | Import { .. }
+            | Renew { .. }
+    )
 }
 
 fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Error> {
@@ -66,6 +75,7 @@ fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Err
         Request::Log { bucket, endpoint, request } => {
             log::apply(index, bucket, &endpoint, request, clock::present_ms())
         }
+        Request::RemovalMark { bucket } => Ok(Reply::RemovalMark(index.removals.mark(bucket))),
         Request::Append | Request::Read { .. } | Request::Keep(_) | Request::Charge(..) => Ok(Reply::Done),
     }
 }

@@ -15,12 +15,14 @@ use crate::protocol::{LogRequest, Reply};
 use crate::shard_map::Share;
 use crate::{Error, clock};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Changes that a consumer has in memory.
 pub const BATCH_MAX: usize = 256;
-/// Changes that one shard keeps for a consumer.
+/// Changes that one shard keeps for a replication.
 pub(super) const BEHIND_MAX: u64 = 1 << 20;
+/// It keeps so many times more for a webhook, because no comparison can make up for an event.
+const WEBHOOK_RATIO: u64 = 16;
 /// Refused keys that one shard lists for a consumer. A comparison finds the others.
 const REFUSED_MAX: u64 = 100_000;
 /// Rows that one transaction removes for a bucket.
@@ -46,6 +48,16 @@ pub enum ChangeKind {
     Untagged,
     /// Nothing has changed, but a replica may differ.
     Compare,
+    Copied,
+    /// A form was uploaded.
+    Posted,
+}
+
+impl ChangeKind {
+    /// True if it has added a version with content.
+    pub fn is_creation(self) -> bool {
+        matches!(self, Self::Put | Self::Completed | Self::Copied | Self::Posted)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,8 +112,6 @@ struct Consumer {
     scanned: u64,
     /// The key after which the listing of the destination goes on.
     sweep: Option<String>,
-    /// Entries that were dropped, and of which the webhook has not been told.
-    lost: u64,
     refused: u64,
     /// A refused key did not fit the list.
     has_unlisted: bool,
@@ -120,8 +130,6 @@ pub struct Batch {
     pub moved: Vec<String>,
     /// Some of them may have been sent already.
     pub is_repeated: bool,
-    /// So many changes before them were dropped.
-    pub lost: u64,
     /// Asks for the keys of the destination after this one.
     pub sweep: Option<String>,
 }
@@ -136,7 +144,6 @@ pub struct Receipt {
     pub outcomes: Vec<(String, Option<String>)>,
     /// The keys for which a request may still arrive.
     pub doubted: Vec<String>,
-    pub lost: u64,
     pub swept: Option<Swept>,
 }
 
@@ -177,7 +184,10 @@ fn head(index: &Index, bucket: u64) -> Result<Option<u64>, Error> {
 /// Logs a change of `object`, if the bucket has a log.
 pub fn append(index: &mut Index, bucket: u64, key: &str, kind: ChangeKind, object: &Object) -> Result<(), Error> {
     let Some(number) = head(index, bucket)? else { return Ok(()) };
-    let is_new = matches!(kind, ChangeKind::Put | ChangeKind::Completed | ChangeKind::Marker);
+    if kind != ChangeKind::Compare && index.full_logs.contains(&bucket) {
+        return Err(Error::LogFull);
+    }
+    let is_new = kind.is_creation() || kind == ChangeKind::Marker;
     let change = Change {
         kind,
         key: key.to_owned(),
@@ -218,6 +228,7 @@ pub fn follow(
         buckets.entry(keys::number_of(&key)?).or_default();
     }
     let mut standings = Vec::new();
+    let mut full_logs = BTreeSet::new();
     for (bucket, wanted) in buckets {
         let key = keys::numbered(CONSUMERS, bucket);
         let old = index.get::<Log>(&key)?;
@@ -235,7 +246,12 @@ pub fn follow(
         log.consumers.iter_mut().for_each(|consumer| consumer.limit(next, behind_max));
         log.trim(index, bucket, next)?;
         for consumer in &log.consumers {
-            standings.push(consumer.standing(index, bucket, next, now_ms)?);
+            let mut standing = consumer.standing(index, bucket, next, now_ms)?;
+            if next - consumer.cursor >= behind_max * WEBHOOK_RATIO {
+                standing.backlog.is_overrun = true;
+                full_logs.insert(bucket);
+            }
+            standings.push(standing);
         }
         if log.consumers.is_empty() && log.retired.is_empty() && log.first == next {
             index.delete(key);
@@ -244,6 +260,7 @@ pub fn follow(
             index.put(key, &log);
         }
     }
+    index.full_logs = full_logs;
     Ok(standings)
 }
 
@@ -302,7 +319,6 @@ pub fn bequeath(index: &Index, parent: u16) -> Result<Vec<(u64, Log)>, Error> {
             cursor: next,
             is_taken: false,
             parent: Some((parent, next)),
-            lost: 0,
             refused: 0,
             retry_from: Vec::new(),
             ..it
@@ -381,15 +397,11 @@ impl Consumer {
         self.sweep = Some(String::new());
     }
 
-    /// Drops what a consumer is too far behind for, because no write may wait for it.
+    /// Drops what a replication is too far behind for, because a comparison makes up for it.
     fn limit(&mut self, next: u64, behind_max: u64) {
-        let excess = (next - self.cursor).saturating_sub(behind_max);
-        if excess > 0 && self.is_replication {
+        if self.is_replication && next - self.cursor > behind_max {
             self.cursor = next;
             self.compare_both();
-        } else {
-            self.cursor += excess;
-            self.lost += excess;
         }
     }
 
@@ -418,14 +430,13 @@ impl Consumer {
             pending: next - self.cursor,
             oldest_ms: index.get::<Change>(&entry_key(bucket, self.cursor))?.map(|change| change.time_ms),
             is_comparing: self.is_comparing(),
-            is_overrun: self.sweep.is_some() || self.lost > 0,
+            is_overrun: self.sweep.is_some(),
             refused: self.refused,
             refusal: example.map(|(_, (key, why))| format!("{}: {why}", key.escape_debug())),
             ..Backlog::default()
         };
         let is_due = backlog.pending > 0
             || backlog.is_comparing
-            || self.lost > 0
             || self.parent.is_some()
             || self.is_retry_due(now_ms)
             || !self.due_doubts(index, now_ms, 1)?.is_empty();
@@ -453,7 +464,6 @@ impl Consumer {
             moved: changes.iter().filter(is_moved).map(|change| change.key.clone()).collect(),
             changes,
             is_repeated,
-            lost: self.lost,
             sweep: self.sweep.clone().filter(|_| has_room && self.scan.is_none()),
         })
     }
@@ -500,7 +510,6 @@ impl Consumer {
         }
         self.cursor = self.cursor.max(receipt.end);
         self.is_taken = false;
-        self.lost = self.lost.saturating_sub(receipt.lost);
         receipt.doubted.iter().for_each(|key| self.doubt(index, key, now_ms));
         for (key, refusal) in receipt.outcomes {
             self.note_outcome(index, key, refusal, now_ms)?;

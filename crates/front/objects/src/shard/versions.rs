@@ -69,6 +69,7 @@ fn remove_version(index: &mut Index, bucket: u64, key: &str, object: &Object) ->
     if object.is_delete_marker {
         return Ok(());
     }
+    index.removals.note(bucket);
     if object.parts > 0 {
         remove_parts(index, bucket, object.body)?;
         return account(index, bucket, -1, 0);
@@ -227,7 +228,9 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
     }
     let is_import = matches!(request, KeyRequest::Import { .. });
     let kind = match request {
-        KeyRequest::Put { .. } | KeyRequest::Renew { .. } => Some(ChangeKind::Put),
+        KeyRequest::Put { .. } => Some(ChangeKind::Put),
+        KeyRequest::PutAs { kind, .. } => Some(kind),
+        KeyRequest::Renew { .. } => Some(ChangeKind::Copied),
         KeyRequest::Complete { .. } => Some(ChangeKind::Completed),
         KeyRequest::Delete { .. } if at.versioning == Versioning::Off => Some(ChangeKind::Deleted),
         KeyRequest::Delete { which: Which::Latest, .. } => Some(ChangeKind::Marker),
@@ -250,7 +253,7 @@ fn carry_out(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             log::state(index, at.bucket, &at.key, &endpoints, modified_ms).map(Reply::ReplicationState)
         }
         KeyRequest::Get { which, with_body } => get(index, at, which, with_body),
-        KeyRequest::Put { object, condition } => {
+        KeyRequest::Put { object, condition } | KeyRequest::PutAs { object, condition, .. } => {
             blobs::claim(index, Blob { body: object.body, nonce: 0 }, object.size)?;
             account(index, at.bucket, 1, object.size.cast_signed())?;
             add_version(index, at, *object, &condition)

@@ -13,6 +13,7 @@ use crate::keepalive::SILENCE_MAX;
 use crate::permissions::Access;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::encryption::{Cipher, Envelope, KeySource};
+use cairn_objects::feeds::ChangeKind;
 use cairn_objects::model::{Attributes, Condition, Object, Usage, Versioning};
 use cairn_objects::{Error, Found, now_ms};
 use s3s::dto::*;
@@ -103,7 +104,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
         && algorithm == old_algorithm
         && !recomputes
         && has_same_key(&old.attributes, &attributes)?
-        && call.objects.can_renew().await?
+        && call.objects.has_level_7().await?
     {
         if let Some(envelope) = Envelope::of(&old.attributes)? {
             envelope.replace(&mut attributes);
@@ -127,7 +128,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
             }
         }
     };
-    commit(call, &bucket, key, stored, object, unchanged).await.map(output)
+    commit(call, &bucket, key, stored, object, unchanged, ChangeKind::Copied).await.map(output)
 }
 
 /// True if a body that was stored for one set of attributes also serves the other.

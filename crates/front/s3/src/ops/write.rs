@@ -9,6 +9,7 @@ use crate::signatures::v4::IN_PATH;
 use crate::{attributes, digests, encryption, lifecycle};
 use cairn_objects::Error;
 use cairn_objects::catalog::Bucket;
+use cairn_objects::feeds::ChangeKind;
 use cairn_objects::model::{Condition, Object, Usage};
 use hyper::{HeaderMap, Response, StatusCode};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
@@ -41,9 +42,10 @@ pub async fn commit(
     Stored { body, etag, checksum }: Stored,
     object: Object,
     unchanged: Option<(u64, u32)>,
+    kind: ChangeKind,
 ) -> Result<Object> {
     let object = Object { etag: digests::hex(&etag), checksum, ..object };
-    let outcome = call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition(call) }).await;
+    let outcome = call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition(call) }, kind).await;
     conclude(call, bucket, key, outcome)
 }
 
@@ -72,11 +74,13 @@ async fn upload(call: &mut Call, bucket: &str, key: &str, sizes: Option<RangeInc
     let mut attributes = attributes::from_request(call, &bucket, key).await?;
     let cipher = encryption::create(call, &bucket, &mut attributes).await?;
     let mut source = Source::of_request(call, None)?;
+    // Only a form has a policy on sizes.
+    let kind = if sizes.is_some() { ChangeKind::Posted } else { ChangeKind::Put };
     source.sizes = sizes.unwrap_or(source.sizes);
     let _admission = admit(call, &bucket, key, Usage { objects: 1, bytes: *source.sizes.start() }).await?;
     let writer = call.objects.write(&bucket, key, cipher).await?;
     let stored = source.store(call, &bucket, writer).await?;
-    let object = commit(call, &bucket, key, stored, Object { attributes, ..Object::default() }, None).await?;
+    let object = commit(call, &bucket, key, stored, Object { attributes, ..Object::default() }, None, kind).await?;
     set_checksum(call, object.checksum.as_ref(), 0);
     object.checksum.iter().for_each(|it| call.set("x-amz-checksum-type", digests::type_name(it)));
     let etag = format!("\"{}\"", object.etag);

@@ -13,7 +13,7 @@ pub(super) fn late(view: &View) -> Vec<Condition> {
     let now_ms = view.timeline.now_ns.as_millis();
     let describe = |it: &Backlog| {
         let trouble = match () {
-            () if it.is_overrun => "it was so far behind that changes were dropped from its log".to_owned(),
+            () if it.is_overrun => "it is so far behind that its log is full".to_owned(),
             () if it.lag_seconds(now_ms) > LAG_SECONDS_MAX => {
                 format!("changes wait since {}", crate::utc(it.oldest_ms? / 1000))
             }
@@ -23,8 +23,8 @@ pub(super) fn late(view: &View) -> Vec<Condition> {
         Some(format!("{} to {}: {trouble}", it.bucket, it.endpoint))
     };
     raise(view.protection.feeds.iter().filter_map(describe).collect(), "S3 feed", "Changes are not sent in", |list| {
-        let effect = "Replicas lack these changes, or a webhook lacks their events. Writes go on, and the gateways \
-                      keep trying.";
+        let effect = "Replicas lack these changes, or a webhook lacks their events. The gateways keep trying. Writes \
+                      go on, unless the log of a webhook is full.";
         Finding::new(Warning, format!("{list}."), effect)
             .run("cairn s3 feed list", "Show the lag and the last error of each")
             .run("cairn s3 endpoint list", "Show where they go, and who may use each endpoint")

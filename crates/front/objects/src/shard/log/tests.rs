@@ -77,7 +77,7 @@ impl Shard {
 
     fn pass(&mut self, endpoint: &str, batch: &Batch, receipt: Receipt) {
         let end = batch.first + batch.changes.len() as u64;
-        self.ask(endpoint, LogRequest::Pass(Box::new(Receipt { end, lost: batch.lost, ..receipt })));
+        self.ask(endpoint, LogRequest::Pass(Box::new(Receipt { end, ..receipt })));
     }
 
     fn drain(&mut self, endpoint: &str) -> Vec<(ChangeKind, String)> {
@@ -199,16 +199,48 @@ fn a_refused_key_holds_up_no_other_and_is_tried_again() {
 }
 
 #[test]
-fn consumers_that_are_too_far_behind_lose_entries_and_make_up_for_them() {
+fn a_webhook_that_is_too_far_behind_stops_the_changes_of_its_bucket_and_loses_none() {
+    let mut shard = Shard { behind_max: 1, ..Shard::with(&[HOOK]) };
+    let put_as = |kind| KeyRequest::PutAs { object: Box::default(), condition: Condition::default(), kind };
+    for _ in 0..WEBHOOK_RATIO {
+        assert!(!shard.follow()[0].backlog.is_overrun);
+        shard.on_key("a", put_as(Copied)).unwrap();
+    }
+    assert!(shard.follow()[0].backlog.is_overrun);
+    assert_eq!(shard.on_key("b", put_as(Posted)).err(), Some(Error::LogFull));
+    assert_eq!(find(&shard.index, BUCKET, "b", Which::Latest), Ok(None));
+    assert_eq!(shard.drain(HOOK), changes(&[(Copied, "a"); WEBHOOK_RATIO as usize]));
+    shard.follow();
+    shard.on_key("b", put_as(Posted)).unwrap();
+    assert_eq!(shard.drain(HOOK), changes(&[(Posted, "b")]));
+}
+
+#[test]
+fn the_mark_of_a_bucket_changes_whenever_it_loses_content() {
+    let mut shard = Shard::new();
+    let mut last = shard.index.removals.mark(BUCKET);
+    let mut has_changed = |shard: &Shard| {
+        let mark = shard.index.removals.mark(BUCKET);
+        std::mem::replace(&mut last, mark) != mark
+    };
+    shard.put("a");
+    assert!(!has_changed(&shard));
+    shard.put("a");
+    assert!(has_changed(&shard));
+    shard.delete("a", Which::Latest);
+    assert!(has_changed(&shard));
+    assert!(has_changed(&Shard::new()), "the next owner of a shard knows nothing of the last");
+}
+
+#[test]
+fn a_replication_that_is_too_far_behind_loses_entries_and_makes_up_for_them() {
     let mut shard = Shard { behind_max: 2, ..Shard::with(&[COPY, HOOK]) };
     for key in ["gone", "a", "b"] {
         shard.put(key);
     }
     shard.delete("gone", Which::Latest);
-    assert!(shard.follow().iter().all(|standing| standing.backlog.is_overrun));
-    assert_eq!(shard.rows(CHANGES), 2);
-    assert_eq!(shard.take(HOOK).lost, 2);
-    assert_eq!(shard.drain(HOOK), changes(&[(Put, "b"), (Deleted, "gone")]));
+    assert_eq!(Vec::from_iter(shard.follow().iter().map(|standing| standing.backlog.is_overrun)), [true, false]);
+    assert_eq!(shard.drain(HOOK), changes(&[(Put, "gone"), (Put, "a"), (Put, "b"), (Deleted, "gone")]));
     assert_eq!(shard.drain(COPY), changes(&[(Compare, "a"), (Compare, "b")]));
     let batch = shard.take(COPY);
     assert_eq!(batch.sweep.as_deref(), Some(""));
@@ -249,5 +281,5 @@ fn records_have_their_documented_bytes() {
     assert_eq!((encode(&change), decode(stored)), (stored.to_vec(), Ok(change)));
     let consumer = Consumer { id: 2, endpoint: "e".into(), cursor: 3, parent: Some((4, 5)), ..Consumer::default() };
     let log = Log { first: 1, consumers: vec![consumer], retired: vec![6] };
-    assert_eq!(decode(b"\x01\x01\x02\x01e\0\0\x03\0\x01\x04\x05\0\0\0\0\0\0\0\0\x01\x06"), Ok(log));
+    assert_eq!(decode(b"\x01\x01\x02\x01e\0\0\x03\0\x01\x04\x05\0\0\0\0\0\0\0\x01\x06"), Ok(log));
 }
