@@ -73,6 +73,7 @@ pub fn listings() -> Vec<Listing> {
         copies,
         mentioned: vec![CsId(1027)],
         disks: vec![(CsId(1027), 1_500)],
+        start: None,
     };
     vec![
         listing(1, vec![copy(10, 5, 0, 2, true), copy(11, 5, 1, 1, true), copy(12, 9, 0, 1, true)]),

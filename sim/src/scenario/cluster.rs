@@ -244,6 +244,7 @@ impl Cluster {
             cs: cs.id,
             store: cs.config.store,
             disk: held.disk,
+            start: Some(held.start),
             host: cs.config.location.host,
             tier: 0,
             repository: format!("cs{index}"),

@@ -170,6 +170,7 @@ impl Servers {
             cs: self.cs.cs,
             store: self.cs.store,
             disk: held.disk,
+            start: Some(held.start),
             host: self.cs.location.host,
             tier: self.cs.tier,
             repository: String::new(),

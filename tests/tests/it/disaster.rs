@@ -86,7 +86,8 @@ impl Loaded {
         let planned =
             self.cluster.cairn(&[&words[..], &["--dry-run"]].concat()).must_succeed("recover-metadata --dry-run");
         assert!(!self.cluster.dir().join("mds1").exists(), "a dry run makes nothing");
-        let done = self.cluster.cairn(&words).must_succeed("recover-metadata");
+        self.cluster.cairn(&words).must_fail("an unconfirmed recovery", 1, "may reappear");
+        let done = self.cluster.cairn(&[&words[..], &["--yes"]].concat()).must_succeed("recover-metadata");
         assert_eq!(planned, done, "the dry run said what would be done");
         eprintln!("{done}");
         done
@@ -163,6 +164,7 @@ fn all_metadata_lost_with_a_backup_every_name_and_flushed_byte_is_back() {
     let words = loaded.strike(&[]);
     let report = loaded.recover(&words, &["--from-backup", &backup]);
     assert!(report.contains("/recovered/volume-"), "the late file got a name: {report}");
+    assert!(report.contains("exact size is unknown:\n  /stamped\n") && !report.contains("  /copy/"), "{report}");
     assert!(!report.contains(" 0 stale or incomplete replicas"), "cs2 has old copies: {report}");
     loaded.start(&[]);
     tree::compare(&loaded.source, &mount.join("copy"));

@@ -5,6 +5,7 @@
 //! *acknowledged* once they have accepted it and that is durable too. The server serves nothing in between, so a clone
 //! from that time equals the store. For the limits, see `docs/design/chunk-server.md`.
 
+use cairn_meta::recover::FoundStart;
 use cairn_store::LABEL_BYTES;
 use cairn_wire::mds;
 
@@ -77,6 +78,11 @@ impl Lineage {
     /// The number of the disk; none before the first start was acknowledged, so before anything was served.
     pub(crate) fn disk(&self) -> Option<u32> {
         (self.acknowledged != 0).then_some(self.disk)
+    }
+
+    /// The last start that was acknowledged.
+    pub(crate) fn last_start(&self) -> FoundStart {
+        FoundStart { generation: self.generation, nonce: self.acknowledged }
     }
 
     /// The form that the registration carries.

@@ -4,7 +4,7 @@
 use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
-use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
+use cairn_meta::recover::{FoundCopy, FoundHeader, FoundStart, is_header_chunk};
 use cairn_stdx::ColdSort;
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
@@ -39,6 +39,7 @@ pub enum ScanError {
 pub struct Held {
     /// Number of the disk among those its server had; none when it never served.
     pub disk: Option<u32>,
+    pub start: FoundStart,
     /// Bytes it can store.
     pub capacity: u64,
     /// Bytes that data and index occupy.
@@ -87,7 +88,7 @@ fn list_contents(mut stopped: Stopped<'_>, on_pack: Option<OnPack<'_>>) -> Resul
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
-    let disk = Lineage::decode(&stopped.store.label()).disk();
+    let lineage = Lineage::decode(&stopped.store.label());
     let epochs = stopped.epochs();
     let headers = copies.iter().filter_map(|copy| stopped.header(copy)).collect();
     if let Some(on_pack) = on_pack {
@@ -97,7 +98,16 @@ fn list_contents(mut stopped: Stopped<'_>, on_pack: Option<OnPack<'_>>) -> Resul
             on_pack(copy.volume, &stopped.content(copy));
         }
     }
-    Ok((Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned }, headers))
+    let held = Held {
+        disk: lineage.disk(),
+        start: lineage.last_start(),
+        capacity: stats.capacity_bytes,
+        used: stats.used_bytes,
+        epochs,
+        copies,
+        mentioned,
+    };
+    Ok((held, headers))
 }
 
 pub(crate) type RunRequest<'a> = &'a mut dyn FnMut(DiskRequest) -> DiskDone;

@@ -27,9 +27,10 @@ mod stripes;
 
 pub use layers::{FoundHeader, is_header_chunk};
 pub use packs::FoundRecord;
-pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
+pub use report::{FoundCopy, FoundStart, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
 use crate::namespace::tree;
+use crate::nodes::lineage;
 use crate::redundancy::orders;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
@@ -424,6 +425,10 @@ impl Recovery<'_> {
             Server { repository: listing.repository.clone(), ..new }
         });
         server.stats = stats;
+        // An old metadata server that admits it first may change its replicas, and this listing is then out of date.
+        if let Some(start) = listing.start {
+            lineage::expect_start_after(&mut self.meta.tx, cs, start);
+        }
         self.read.insert(cs);
         self.report.servers.push((cs, listing.repository.clone(), listing.copies.len() as u64));
         cs
@@ -809,6 +814,7 @@ impl Recovery<'_> {
             let now = self.inodes[&InodeId(volume.0)].size;
             self.report.problems.push(Problem::Grown { volume, before, now });
         }
+        self.report_inexact_files();
         self.restore_fast_replicas();
         // A snapshot saves a file that has grown, and must then see its layers and its key.
         for (&volume, &head) in &self.heads {

@@ -111,6 +111,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_vfs::sharing::message::FileAnswer,
         cairn_vfs::sharing::message::FileRequest,
         cairn_meta::recover::FoundRecord,
+        cairn_meta::recover::FoundStart,
         cairn_telemetry::history::Ring,
         cairn_telemetry::history::Series,
         cairn_wire::layer_header::StripeHeader,

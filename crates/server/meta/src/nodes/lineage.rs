@@ -6,6 +6,7 @@
 
 use crate::command::Answer;
 use crate::handlers::NodeHandler;
+use crate::recover::FoundStart;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::tx::Tx;
@@ -24,6 +25,10 @@ const NO_PROCESS: u64 = 2;
 /// The reason for rejecting every store of a forked server.
 const FORKED: &str = "it was started from an older copy of its directory, or its disk lost confirmed writes, and \
      clients wrote to it before that was detected: no directory of it holds all the data that was written";
+
+/// What a store is told that has had a start of which these metadata know nothing.
+const AFTER_RECOVERY: &str = ". But if the metadata were recovered, keep the store: it has served another group of \
+     metadata servers. Stop the old group for good. If this is the recovered one, scan and recover again";
 
 /// A start that was followed by another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +69,12 @@ impl Known {
     /// A start that matches no process. Only an empty store may follow it.
     fn unstarted() -> Self {
         Self { boot: NO_PROCESS, confirmed: true, ..Self::default() }
+    }
+
+    /// True if the store was admitted for a later start than this one.
+    fn is_behind(&self, claim: &Lineage) -> bool {
+        let is_pending = claim.previous != claim.nonce;
+        !self.forked && claim.generation.saturating_sub(is_pending.into()) > self.generation
     }
 
     /// The record after this registration is admitted, or the reason to reject it.
@@ -192,7 +203,15 @@ impl NodeHandler<'_> {
                 }
                 None
             }
-            Err(why) => Some(self.reject(cs, &why)),
+            Err(why) => {
+                let mut reply = self.reject(cs, &why);
+                if let MdsReply::CsTurnedAway { reason } = &mut reply
+                    && known.is_some_and(|known| known.is_behind(claim))
+                {
+                    reason.push_str(AFTER_RECOVERY);
+                }
+                Some(reply)
+            }
         }
     }
 
@@ -279,6 +298,14 @@ pub(crate) fn is_admitted(tx: &Tx, cs: CsId, claim: &Lineage) -> bool {
 pub(crate) fn forget_starts(tx: &mut Tx, cs: CsId) {
     let none = Known { reported: true, ..Known::unstarted() };
     tx.put_record(&keys::server(keys::LINEAGE, cs), &none);
+}
+
+/// Admits a store only if no other start has followed the one that a recovery has found.
+pub(crate) fn expect_start_after(tx: &mut Tx, cs: CsId, start: FoundStart) {
+    // The scan may have read a label that was not durable yet, so that start may be repeated.
+    let known =
+        Known { generation: start.generation.into(), nonce: start.nonce, confirmed: false, ..Known::unstarted() };
+    tx.put_record(&keys::server(keys::LINEAGE, cs), &known);
 }
 
 pub(crate) fn is_of_last_start(tx: &Tx, cs: CsId, boot: u64) -> bool {

@@ -46,6 +46,34 @@ impl Recovery<'_> {
         both.is_some_and(|(old, new)| !old.lease.unclean && new.lease.epoch.0 == old.lease.epoch.0 + EPOCH_MARGIN)
     }
 
+    /// Names the files of the old state that may have been written since. Chunks do not record their exact sizes.
+    pub(super) fn report_inexact_files(&mut self) {
+        let tx = &self.meta.tx;
+        let mut files = BTreeSet::new();
+        for problem in &self.report.problems {
+            if let Problem::Grown { volume, .. } = *problem {
+                files.insert(volume);
+            }
+        }
+        for (id, inode) in &self.inodes {
+            let file = VolumeId::of_inode(*id);
+            let head = self.heads.get(&file).and_then(|head| layers::layer(tx, *head).ok());
+            let data = head.map_or(file, |head| head.data);
+            let is_packed = crate::packs::pointer(tx, *id).is_some();
+            if inode.nlink > 0 && !is_packed && !self.is_untouched(data) && original_of(tx, *id).is_none() {
+                files.insert(file);
+            }
+        }
+        for nameless in &self.report.nameless {
+            files.remove(&nameless.volume);
+        }
+        files.retain(|file| self.is_file(*file));
+        if !files.is_empty() {
+            let names = self.names(|file| files.contains(&VolumeId::of_inode(file)));
+            self.report.inexact_files = files.iter().map(|file| self.shown_path(&names, InodeId(file.0))).collect();
+        }
+    }
+
     /// Makes a file, and its head, as large as what was written since the old state.
     pub(super) fn restore_file(&mut self, file: VolumeId, top: LayerId, old: &BTreeMap<LayerId, Layer>) {
         let mut layer = layers::layer(&self.meta.tx, top).expect("just written");

@@ -36,6 +36,13 @@ pub struct FoundCopy {
     pub lost: Option<u32>,
 }
 
+/// The last start of a store that metadata servers have admitted. Both numbers are zero before the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundStart {
+    pub generation: u32,
+    pub nonce: u64,
+}
+
 /// The contents of one chunk server's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
@@ -60,6 +67,9 @@ pub struct Listing {
     pub mentioned: Vec<CsId>,
     /// The last known disk numbers of the chunk servers whose disks were replaced.
     pub disks: Vec<(CsId, u32)>,
+    /// None in a scan file below version 4. A later one has it beside the listings.
+    #[serde(skip)]
+    pub start: Option<FoundStart>,
 }
 
 /// The operator's choices for a recovery.
@@ -345,6 +355,8 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
     pub packs: u64,
+    /// Files that were written since the backup. They may be padded with zeros, or end before their data does.
+    pub inexact_files: Vec<String>,
     /// Snapshots of directories. They may show what was written after them.
     pub inexact_snapshots: u64,
     /// Files in those snapshots that cannot be opened, because their layers are gone.
@@ -362,6 +374,20 @@ impl Report {
         let is_unread =
             |problem: &Problem| matches!(problem, Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. });
         self.incomplete.contains(&volume) || self.problems.iter().any(is_unread)
+    }
+
+    /// What the recovered cluster may return wrongly although nothing is missing, each as a clause.
+    pub fn doubts(&self) -> Vec<String> {
+        let nameless_files = self.nameless.iter().filter(|volume| !volume.block_volume).count();
+        let counted = [
+            (self.inexact_files.len(), "file(s) may be padded with zeros, or lack the end of their last block"),
+            (nameless_files, "file(s) without a name are padded with zeros, or hold S3 objects that cannot be read"),
+            (self.inexact_snapshots as usize, "snapshot(s) of directories may show later or earlier content"),
+        ];
+        let mut doubts = vec!["deleted files, volumes and snapshots may reappear".to_owned()];
+        let found = counted.into_iter().filter(|(count, _)| *count > 0);
+        doubts.extend(found.map(|(count, what)| format!("{count} {what}")));
+        doubts
     }
 
     /// Nothing is lost and nothing waits for a server, as far as this can be seen.
@@ -430,12 +456,19 @@ impl fmt::Display for Report {
         for (volume, name, size) in &self.unknown_sizes {
             writeln!(f, "  {volume:<9} {}: at least {}", escape(name), format_size(*size))?;
         }
+        if !self.inexact_files.is_empty() {
+            writeln!(f, "Files that were written since the backup, and whose exact size is unknown:")?;
+        }
+        for name in &self.inexact_files {
+            writeln!(f, "  {}", escape(name))?;
+        }
         if self.packs > 0 {
             writeln!(f, "{} packs hold small files; an agent or a mount with full access finds them.", self.packs)?;
         }
         if self.inexact_snapshots > 0 {
             let count = self.inexact_snapshots;
             writeln!(f, "{count} snapshots of directories are inexact: they may show what was written after them.")?;
+            writeln!(f, "Where a hole was punched before one was taken, it may show the earlier data.")?;
         }
         if self.unreadable_in_snapshots > 0 {
             let count = self.unreadable_in_snapshots;

@@ -22,6 +22,7 @@ mod probation;
 mod quota;
 mod rebalance;
 mod recover;
+mod recovered_starts;
 mod relocate;
 mod rename;
 mod repair;

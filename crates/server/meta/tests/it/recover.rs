@@ -45,6 +45,7 @@ pub fn listing(cs: CsId) -> Listing {
         copies: Vec::new(),
         mentioned: Vec::new(),
         disks: Vec::new(),
+        start: None,
     }
 }
 

@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::Repository;
 use cairn_cs::journal::{JournalFileError, OfflineStore};
-use cairn_meta::recover::{FoundHeader, FoundRecord, Listing};
+use cairn_meta::recover::{FoundHeader, FoundRecord, FoundStart, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
 use cairn_types::Timestamp;
@@ -17,7 +17,7 @@ use std::path::Path;
 /// First bytes of a file of listings. One byte with the version follows.
 const MAGIC: [u8; 7] = *b"CAIRNSC";
 /// The version that is written.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// Versions that are read. The lower bound never moves.
 const VERSIONS_READ: RangeInclusive<u8> = 1..=VERSION;
 /// Memory for the index of a store.
@@ -86,13 +86,22 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     }
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; create it again") };
-    let (name, (listings, headers, records)): (String, _) = match version {
+    let mut starts = Vec::<Option<FoundStart>>::new();
+    let (name, (mut listings, headers, records)): (String, (Vec<Listing>, _, _)) = match version {
         1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new(), Vec::new())))?,
         2 => {
             cairn_wire::decode("listing", body).map(|(name, listings, headers)| (name, (listings, headers, vec![])))?
         }
-        _ => cairn_wire::decode("listing", body)?,
+        3 => cairn_wire::decode("listing", body)?,
+        _ => {
+            let contents;
+            (contents, starts) = cairn_wire::decode("listing", body)?;
+            contents
+        }
     };
+    for (listing, start) in listings.iter_mut().zip(starts) {
+        listing.start = start;
+    }
     if name != cluster_name {
         bail!("it belongs to cluster {name}, not {cluster_name}");
     }
@@ -107,10 +116,14 @@ pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
 /// As [`to_file`], with all that was found. The file has the lowest version that can hold it.
 pub fn encode(cluster_name: &str, scanned: &Scanned) -> Vec<u8> {
     let Scanned { listings, headers, records } = scanned;
+    let starts = Vec::from_iter(listings.iter().map(|listing| listing.start));
     let (version, body) = match (&headers[..], &records[..]) {
+        _ if starts.iter().any(Option::is_some) => {
+            (VERSION, cairn_wire::encode(&(cluster_name, listings, headers, records, starts)))
+        }
         ([], []) => (1, cairn_wire::encode(&(cluster_name, listings))),
         (_, []) => (2, cairn_wire::encode(&(cluster_name, listings, headers))),
-        _ => (VERSION, cairn_wire::encode(&(cluster_name, listings, headers, records))),
+        _ => (3, cairn_wire::encode(&(cluster_name, listings, headers, records))),
     };
     [&MAGIC[..], &[version], &crc64(&body).to_le_bytes(), &body].concat()
 }
@@ -203,6 +216,7 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         cs: identity.cs,
         store: identity.store,
         disk: held.disk,
+        start: Some(held.start),
         host: identity.host,
         tier: identity.tier,
         repository,
@@ -234,6 +248,16 @@ mod tests {
                 offset: 8
             }]
         );
+        assert_eq!(encode("c", &scanned), file);
+    }
+
+    #[test]
+    fn a_file_of_version_4_has_the_start_of_each_store() {
+        let listing = [&[7; 16][..], &[0], &[8; 16], &[0], &[9; 16], &[0; 8]].concat();
+        let body = [&[1, b'c', 1][..], &listing, &[0, 0, 1, 1, 3, 30]].concat();
+        let file = [&b"CAIRNSC\x04"[..], &crc64(&body).to_le_bytes(), &body].concat();
+        let scanned = decode(&file, "c").unwrap();
+        assert_eq!(scanned.listings[0].start, Some(FoundStart { generation: 3, nonce: 30 }));
         assert_eq!(encode("c", &scanned), file);
     }
 }

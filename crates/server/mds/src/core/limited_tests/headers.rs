@@ -57,6 +57,7 @@ fn recover(site: &mut Site, places: &[(VolumeId, u64)], headers: &[FoundHeader])
         store: [77; 16],
         disk: None,
         disks: Vec::new(),
+        start: None,
         host: HostId::default(),
         tier: 0,
         repository: String::new(),
