@@ -187,7 +187,7 @@ impl S3 {
     }
 
     #[track_caller]
-    fn delete(&self, target: &str) -> Reply {
+    pub(crate) fn delete(&self, target: &str) -> Reply {
         self.send("DELETE", target, &[], "")
     }
 }

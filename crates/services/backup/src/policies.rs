@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
 const POLICIES: &str = "backup/schedule/policies/";
+const VERIFY_EVERY_SECONDS_DEFAULT: u64 = 30 * 86_400;
 
 /// When volumes, directories and buckets are backed up, and how long the backups are kept. Several policies may apply
 /// to each.
@@ -56,7 +57,8 @@ pub struct BackupPolicy {
     /// Every Nth backup of a volume is a full one, and shares no object with the earlier ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_every: Option<u32>,
-    /// The first backup of a volume in each period of so many seconds is read back.
+    /// The first backup of a volume in each period of so many seconds is read back. The default is 30 days, and 0
+    /// means never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_every_seconds: Option<u64>,
     /// It applies to these directories, each by its path from the root of the cluster.
@@ -178,7 +180,8 @@ impl BackupPolicy {
 
     /// True for a backup that is queued at `now`, after one at `last_time`.
     pub(crate) fn is_verification_due(&self, last_time: Option<Timestamp>, now: Timestamp) -> bool {
-        let period = |time: Timestamp| time.as_secs().checked_div(self.verify_every_seconds?);
+        let seconds = self.verify_every_seconds.unwrap_or(VERIFY_EVERY_SECONDS_DEFAULT);
+        let period = |time: Timestamp| time.as_secs().checked_div(seconds);
         period(now).is_some() && last_time.and_then(period) != period(now)
     }
 
@@ -195,8 +198,8 @@ impl BackupPolicy {
     }
 
     fn check(&self) -> Result<()> {
-        if self.full_every == Some(0) || self.verify_every_seconds == Some(0) {
-            return Err(Error::Invalid("`full_every` and `verify_every_seconds` are at least 1, or absent".to_owned()));
+        if self.full_every == Some(0) {
+            return Err(Error::Invalid("`full_every` is at least 1, or absent".to_owned()));
         }
         self.schedule().check_for("backups")?;
         requests::check_counts([&self.directories, &self.buckets])?;
@@ -337,7 +340,8 @@ mod tests {
             policy.is_verification_due(last.map(Timestamp::from_secs), Timestamp::from_secs(now))
         };
         assert!(due(Some(100), None, 150) && due(Some(100), Some(199), 200));
-        assert!(!due(Some(100), Some(100), 199) && !due(None, None, 150));
+        assert!(!due(Some(100), Some(100), 199) && !due(Some(0), None, 150));
+        assert!(due(None, None, 150) && !due(None, Some(150), 29 * 86_400) && due(None, Some(150), 30 * 86_400));
     }
 
     #[test]

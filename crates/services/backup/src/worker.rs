@@ -201,7 +201,8 @@ impl Worker {
             Some(Err(error)) => State::Failed(error.to_string()),
         };
         let has_result = matches!(state, State::Done(_)) || attempt.left_out.get() > 0;
-        let subject = if has_result { attempt.final_subject() } else { job.subject.clone() };
+        // A restore that fails may leave a result too, such as what it has salvaged.
+        let subject = if has_result { attempt.final_subject() } else { attempt.with_remarks(job.subject.clone()) };
         let ended = BackupJob { state, subject, ..job.clone() };
         let mut batch = health::record(&self.store, attempt.batch(), &ended, attempt.left_out.get()).await?;
         if !matches!(ended.state, State::Done(_)) {

@@ -23,6 +23,8 @@ const REST_RATIO: u32 = 4;
 
 /// Each further listing sends only what has changed since the last, so it leaves less time for the next change.
 const RELISTINGS_MAX: u32 = 4;
+/// A busy bucket loses versions during every listing, so only so many are repeated for that.
+const RELISTINGS_FOR_REMOVALS_MAX: u32 = 2;
 
 /// What a backup does next.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +79,9 @@ pub(crate) struct State {
     /// A version of the base was missing after the first page of a listing. It may have moved to an earlier page.
     #[serde(default)]
     pub may_have_missed_move: bool,
+    /// The bucket's mark of removals when this listing began.
+    #[serde(default)]
+    pub removal_mark: Option<u64>,
     /// When an agent first lacked the key of an item.
     #[serde(default)]
     pub key_missed_ns: Option<Timestamp>,
@@ -92,6 +97,18 @@ impl State {
             size: base.map_or(0, |it| it.size),
             ..Self::default()
         }
+    }
+
+    /// True for a listing that may be the last although objects move. It may not see their new keys.
+    pub fn keeps_deleted_keys(&self) -> bool {
+        self.relistings >= RELISTINGS_FOR_REMOVALS_MAX
+    }
+
+    /// Ends a listing. A version that was removed meanwhile may have moved behind it, without ever being seen.
+    pub fn end_listing(&mut self, removal_mark: Option<u64>) {
+        let has_removals = removal_mark != self.removal_mark;
+        self.may_have_missed_move |= has_removals && !self.keeps_deleted_keys();
+        self.stage = Stage::Sending;
     }
 
     /// Starts another comparison if versions have vanished, since they may have moved to other keys. Call it when all
@@ -207,5 +224,21 @@ impl<'a> Builder<'a> {
         self.catalogue.tidy().await;
         self.rest_until = Instant::now() + begun.elapsed() * REST_RATIO;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_is_listed_again_only_if_it_has_lost_a_version_meanwhile() {
+        let mut state = State { removal_mark: Some(1), ..State::default() };
+        let lists_again = [1, 2, 3, 4].map(|mark| {
+            state.end_listing(Some(mark));
+            state.list_again()
+        });
+        assert_eq!(lists_again, [false, true, true, false]);
+        assert!(state.keeps_deleted_keys());
     }
 }

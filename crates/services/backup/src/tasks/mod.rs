@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 /// The work of at most this long is repeated after a crash.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(2);
-const REMARKS_MAX: usize = 4;
+const REMARKS_MAX: usize = 16;
 
 /// The arguments of a job.
 #[derive(Debug, Serialize, Deserialize)]
@@ -133,7 +133,7 @@ pub(crate) struct Attempt {
     /// The key and the revision of its claim.
     pub claim: (String, u64),
     pub progress: RefCell<Progress>,
-    /// What a job that succeeds has not done. Its subject gains these.
+    /// What a job has not done. Its subject gains these.
     pub remarks: RefCell<Vec<String>>,
     /// The items that its result lacks, because a backup could not read them.
     pub left_out: Cell<u64>,
@@ -240,13 +240,17 @@ impl Attempt {
             Some((time, series)) => format!("{} ({})", self.job.subject, series.backup(time)),
             None => self.job.subject.clone(),
         };
+        self.with_remarks(subject)
+    }
+
+    pub fn with_remarks(&self, text: String) -> String {
         let mut remarks = self.remarks.borrow().clone();
         if remarks.len() > REMARKS_MAX {
             let rest = remarks.split_off(REMARKS_MAX);
             tracing::warn!("job {}: {}", self.job.id, rest.join("; "));
             remarks.push(format!("and {} more, which are in the log of the agent", rest.len()));
         }
-        remarks.iter().fold(subject, |subject, remark| format!("{subject}; {remark}"))
+        remarks.iter().fold(text, |text, remark| format!("{text}; {remark}"))
     }
 
     /// Does the job from its last checkpoint on.

@@ -286,6 +286,11 @@ async fn reveal(
     if let Some((machine, suffix)) = settings.tags.get(VM_TAG).zip(suffix.as_ref()) {
         tags.insert(VM_TAG.to_owned(), Some(format!("{machine}{suffix}")));
     }
+    let lost = settings.tags.keys().filter(|key| !key.starts_with("cairn.") && !tags.contains_key(*key));
+    let lost = Vec::from_iter(lost.map(String::as_str)).join(", ");
+    if !lost.is_empty() {
+        attempt.remark(format!("it lacks the tags {lost} while its original exists, so no policy selects it by them"));
+    }
     let limits = settings.qos.limits().to_tags();
     let tags = tags.into_iter().chain(limits).collect();
     let iops_limit = Some(settings.iops_limit);

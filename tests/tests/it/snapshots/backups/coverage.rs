@@ -151,3 +151,33 @@ fn objects_that_move_during_a_backup_are_saved_under_their_new_keys() {
     assert!(done(&cluster, "backup ls bucket/flow done/").contains("done/last"));
     done(&cluster, "backup verify bucket/flow");
 }
+
+#[test]
+#[ignore = "soak"]
+fn objects_that_move_during_every_listing_are_saved_under_one_of_their_keys() {
+    const COUNT: usize = 300;
+    let (mut cluster, _) = with_directory();
+    let s3 = S3::first(&mut cluster);
+    s3.put("/flow", "").ok();
+    // These put the old keys and the new ones on different pages of a listing.
+    let filler = cluster.beside("filler");
+    std::fs::create_dir(&filler).expect("mkdir");
+    for number in 0..9000 {
+        std::fs::write(filler.join(number.to_string()), "x").expect("write");
+    }
+    done(&cluster, &format!("s3 object upload --recursive flow m/ {}", filler.display()));
+    for number in 0..COUNT {
+        s3.put(&format!("/flow/z/{number:03}"), "x").ok();
+    }
+    done(&cluster, "backup create --bucket flow");
+    let job = queue(&cluster, "backup create --bucket flow");
+    for number in 0..COUNT {
+        s3.put(&format!("/flow/a/{number:03}"), "x").ok();
+        s3.delete(&format!("/flow/z/{number:03}")).ok();
+    }
+    done(&cluster, &format!("job wait {job}"));
+    // A folder that the backup lacks cannot be listed.
+    let listed = ["a/", "z/"].map(|folder| cluster.cairn(&["backup", "ls", "bucket/flow", folder]).stdout).concat();
+    let is_saved = |number: &usize| ["a", "z"].iter().any(|folder| listed.contains(&format!("{folder}/{number:03}")));
+    assert_eq!(Vec::from_iter((0..COUNT).filter(|number| !is_saved(number))), [0; 0]);
+}

@@ -85,7 +85,7 @@ pub struct BackupPolicyArgs {
     /// Makes every Nth backup of a volume a full one; 0 for only the first.
     #[arg(long, value_name = "N")]
     full_every: Option<u32>,
-    /// Reads the first backup of a volume in each such period back, such as 7d; 0 for none.
+    /// Reads the first backup of a volume in each such period back, such as 7d; 0 for none. Default: 30d.
     #[arg(long, value_name = "DURATION", value_parser = crate::units::period)]
     verify_every: Option<u64>,
     /// Changes nothing, and only says how many backups would be deleted.
@@ -112,7 +112,7 @@ impl BackupPolicyArgs {
             all: self.all.unwrap_or(new.all),
             all_volumes: self.all_volumes.unwrap_or(new.all_volumes && self.all.is_none()),
             full_every: self.full_every.or(new.full_every).filter(|count| *count > 0),
-            verify_every_seconds: self.verify_every.or(new.verify_every_seconds).filter(|seconds| *seconds > 0),
+            verify_every_seconds: self.verify_every.or(new.verify_every_seconds),
             ..new
         }
     }

@@ -135,6 +135,9 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         let begun = requests::restore(local, &args.run.target.resolve(local).await?, &new).await?;
         begun.warnings.iter().for_each(|text| eprintln!("warning: {}", escape(text)));
         begun.skipped.iter().for_each(|text| eprintln!("skipped: {}", escape(text)));
+        if !begun.jobs.is_empty() {
+            eprintln!("note: a backup holds one state, without snapshots; `cairn backup list` shows the earlier ones");
+        }
         let report = job::follow(local, begun.jobs, !args.run.no_wait).await?;
         Ok(report.checked(match begun.skipped.len() {
             0 => Ok(()),

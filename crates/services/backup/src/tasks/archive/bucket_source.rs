@@ -2,7 +2,7 @@
 
 use super::unencryptable;
 use crate::access::of_store;
-use crate::archive::builder::{Builder, Stage};
+use crate::archive::builder::{Builder, Stage, State};
 use crate::archive::catalogue::{RowChange, Scan};
 use crate::archive::sending::{self, Opened, Pending, Source};
 use crate::archive::{left_out, malformed, versions};
@@ -39,6 +39,10 @@ fn has_same_body(one: &Object, other: &Object) -> bool {
     (one.sequence, one.body, one.size) == (other.sequence, other.body, other.size)
 }
 
+fn has_key(listed: &BTreeMap<Vec<u8>, Object>, key: &str) -> bool {
+    listed.range(version_key(key, u64::MAX)..=version_key(key, 0)).next().is_some()
+}
+
 /// The version that has taken over the body of `old`, as after a copy onto itself.
 fn renewal(listed: &BTreeMap<Vec<u8>, Object>, key: &str, old: &Object) -> Option<Object> {
     let mut newer = listed.range(version_key(key, u64::MAX)..version_key(key, old.sequence)).map(|(_, it)| it);
@@ -71,6 +75,11 @@ impl BucketSource {
         }
     }
 
+    async fn removal_mark(&self) -> Result<Option<u64>> {
+        let mark = self.objects.removal_mark(&self.bucket).await;
+        mark.map_err(|error| of_store(error, &format!("list bucket {}", self.bucket.name)))
+    }
+
     /// Removes and updates rows, and queues the versions that have none.
     pub async fn compare(&self, builder: &mut Builder<'_>) -> Result<()> {
         if builder.state.stage == Stage::New {
@@ -80,6 +89,7 @@ impl BucketSource {
                 builder.checkpoint_if_due().await?;
             }
             builder.set_header(&self.bucket).await?;
+            builder.state.removal_mark = self.removal_mark().await?;
             builder.state.stage = Stage::Comparing(String::new());
         }
         while let Stage::Comparing(after) = builder.state.stage.clone() {
@@ -92,10 +102,11 @@ impl BucketSource {
             let versions = page.entries.into_iter().filter_map(|entry| Some((entry.object?, entry.key)));
             let mut listed = BTreeMap::from_iter(versions.map(|(it, key)| (version_key(&key, it.sequence), it)));
             let last = listed.keys().next_back().filter(|_| page.is_truncated).cloned();
+            let final_mark = if last.is_none() { self.removal_mark().await? } else { None };
             let end = last.as_ref().map_or(vec![VERSIONS + 1], |last| [&last[..], &[0][..]].concat());
             let mut scan = Scan::range(vec![VERSIONS], end).after(&after);
             while let Some(rows) = scan.rows(&builder.catalogue).await? {
-                let changes = self.reconcile(rows, &mut listed).await?;
+                let changes = self.reconcile(rows, &mut listed, &builder.state).await?;
                 builder.state.may_have_missed_move |= !after.is_empty() && changes.iter().any(|(_, row)| row.is_none());
                 builder.apply(changes).await?;
                 builder.checkpoint_if_due().await?;
@@ -105,7 +116,10 @@ impl BucketSource {
                 let hint = vec![u8::from(object.is_null)];
                 Pending { key: key.clone(), size, hint, ..Pending::default() }.queue(builder, &key);
             }
-            builder.state.stage = last.map_or(Stage::Sending, |last| Stage::Comparing(hex::encode(&last)));
+            match last {
+                Some(last) => builder.state.stage = Stage::Comparing(hex::encode(&last)),
+                None => builder.state.end_listing(final_mark),
+            }
             // Short-lived objects would not outlast the rest of a long listing.
             if builder.state.relistings > 0 {
                 Box::pin(sending::send_pending(builder, self)).await?;
@@ -116,7 +130,12 @@ impl BucketSource {
     }
 
     /// Returns how these rows change, and takes the versions that need no content out of `listed`.
-    async fn reconcile(&self, rows: Vec<Row>, listed: &mut BTreeMap<Vec<u8>, Object>) -> Result<Vec<RowChange>> {
+    async fn reconcile(
+        &self,
+        rows: Vec<Row>,
+        listed: &mut BTreeMap<Vec<u8>, Object>,
+        state: &State,
+    ) -> Result<Vec<RowChange>> {
         let mut changes = Vec::<RowChange>::new();
         let mut revised = Vec::new();
         for (position, value) in rows {
@@ -124,6 +143,7 @@ impl BucketSource {
             match listed.get(&position).filter(|now| has_same_body(now, &stored.object)).map(|now| now.revision) {
                 Some(revision) if revision == stored.object.revision => drop(listed.remove(&position)),
                 Some(_) => revised.push(self.revise(key, stored, value.content)),
+                None if state.keeps_deleted_keys() && !has_key(listed, &key) => {}
                 None => {
                     if let Some(object) = renewal(listed, &key, &stored.object) {
                         revised.push(self.revise(key, Version { object, ..stored }, value.content));
@@ -136,6 +156,8 @@ impl BucketSource {
         for (position, value) in revised {
             if value.is_some() {
                 listed.remove(&position);
+            } else if state.keeps_deleted_keys() {
+                continue;
             }
             changes.push((position, value));
         }

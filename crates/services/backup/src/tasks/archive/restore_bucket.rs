@@ -134,21 +134,28 @@ impl Users {
     }
 
     /// What an unknown owner had goes to the owner of the bucket. The grants of other unknown users end.
-    fn adopt(&self, owner: &mut Grantee, grants: &mut Vec<Grant>) {
-        let heirs = [owner.clone(), Grantee::User(self.former_owner.clone())];
+    /// Returns true if anyone but the owner of the original bucket has lost something.
+    fn adopt(&self, owner: &mut Grantee, grants: &mut Vec<Grant>) -> bool {
+        let former_owner = Grantee::User(self.former_owner.clone());
+        let is_lost = |grantee: &Grantee| self.is_unknown(grantee) && *grantee != former_owner;
+        let has_loss = is_lost(owner) || grants.iter().any(|grant| is_lost(&grant.grantee));
+        let heirs = [owner.clone(), former_owner];
         grants.retain(|grant| !self.is_unknown(&grant.grantee) || heirs.contains(&grant.grantee));
         for grantee in grants.iter_mut().map(|grant| &mut grant.grantee).chain([owner]) {
             if self.is_unknown(grantee) {
                 *grantee = Grantee::BucketOwner;
             }
         }
+        has_loss
     }
 
     /// The settings of the new bucket, and remarks on how they differ. Lifecycle rules could expire versions at once.
     fn settings(&self, mut bucket: Bucket, name: &str) -> Result<(Bucket, Vec<String>)> {
         const ENABLED: &str = "<Status>Enabled</Status>";
         let mut remarks = Vec::new();
-        self.adopt(&mut Grantee::BucketOwner, &mut bucket.grants);
+        if self.adopt(&mut Grantee::BucketOwner, &mut bucket.grants) {
+            remarks.push("its grants to users that this cluster lacks have ended".to_owned());
+        }
         if let Some(rules) = bucket.documents.get_mut("lifecycle").filter(|rules| rules.contains(ENABLED)) {
             *rules = rules.replace(ENABLED, "<Status>Disabled</Status>");
             remarks.push("its lifecycle rules are disabled".to_owned());
@@ -213,7 +220,10 @@ impl BucketWriter<'_> {
     async fn begin(&self, item: &Item) -> Result<Option<(String, Import)>> {
         let (key, mut version) = versions::decode(&item.key, &item.value)?;
         let attributes = &mut version.object.attributes;
-        self.users.adopt(&mut attributes.owner, &mut attributes.grants);
+        if self.users.adopt(&mut attributes.owner, &mut attributes.grants) {
+            let loss = "users that this cluster lacks have lost their grants, and the bucket's owner has their objects";
+            self.reading.checkpoint.borrow_mut().adjustments.insert(loss.to_owned());
+        }
         if self.spares_objects() {
             let present = match self.objects.get(self.bucket, &key, Which::Latest, false).await {
                 Err(NoSuchKey) => None,
@@ -380,20 +390,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     }
     remarks.extend(weaker_store(catalog.protection(local).await?, &manifest.settings, "the objects")?);
     remarks.extend(unencrypted_store(catalog, &manifest, "the objects").await?);
-    conclude(attempt, &reading, &remarks)
-}
-
-/// A job shows only its first remarks, and none if it fails. These tell of lost protection, so all must be seen.
-fn conclude(attempt: &Attempt, reading: &Reading<'_>, remarks: &[String]) -> Result<()> {
-    if remarks.is_empty() {
-        return outcome(attempt, reading);
-    }
-    let remarks = remarks.join("; ");
-    attempt.remarks.borrow_mut().insert(0, remarks.clone());
-    outcome(attempt, reading).map_err(|error| match error {
-        Error::Damaged(why) => Error::Damaged(format!("{why}; {remarks}")),
-        other => Error::refused(format!("{other}; {remarks}")),
-    })
+    remarks.into_iter().for_each(|remark| attempt.remark(remark));
+    outcome(attempt, &reading)
 }
 
 pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
@@ -427,7 +425,8 @@ mod tests {
         let all = [user("writer"), user("former"), user("other"), user("kept"), Grantee::Everyone];
         let mut owner = user("writer");
         let mut grants = Vec::from(all.map(grant));
-        users().adopt(&mut owner, &mut grants);
+        assert!(users().adopt(&mut owner, &mut grants));
+        assert!(!users().adopt(&mut user("former"), &mut vec![grant(user("kept"))]));
         assert_eq!(owner, Grantee::BucketOwner);
         assert_eq!(grants, [Grantee::BucketOwner, Grantee::BucketOwner, user("kept"), Grantee::Everyone].map(grant));
     }
