@@ -94,7 +94,7 @@ struct Raw(Value);
 impl Record for Raw {}
 
 impl Site<'_> {
-    fn with_handle<T>(&self, work: impl AsyncFnOnce(&Handle) -> T) -> T {
+    pub(super) fn with_handle<T>(&self, work: impl AsyncFnOnce(&Handle) -> T) -> T {
         let handle = Handle::spawn(client_config(&self.root.join("etc"), &self.name)).expect("connect");
         let value = tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(work(&handle));
         handle.shutdown().expect("close");

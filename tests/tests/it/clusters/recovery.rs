@@ -1,6 +1,7 @@
 //! Replication, tests of recovery, failover and failback.
 
 use super::{MIB, Sites};
+use cairn_service::Batch;
 use cairn_tests::process::{HANGS, poll};
 use serde_json::json;
 
@@ -69,6 +70,10 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     a.refused(&format!("replication failover root --to {A}"), "has taken the volume over by force");
     a.refused("replication failback root", "is in use in cluster quickstart2");
     drop(recovered);
+    let gateway = format!("holders/{}", a.json("volume info root")["id"]);
+    a.put_record(&gateway, json!({}));
+    a.refused("replication failback root", "root is in use");
+    a.with_handle(async |it| it.store().commit(Batch::new().delete(&gateway)).await).expect("the gateway ends");
     let report = a.json("replication failback root");
     let row = report.as_array().expect("a list").iter().find(|it| it["volume"] == "root").expect("a row of root");
     let kept = row["diverged"].as_str().expect("a snapshot");

@@ -20,6 +20,8 @@ use cairn_admin::{Error, Result, locks};
 use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::sleep;
 use cairn_peer::recovery::Scope;
+use cairn_records::locks::Mark;
+use cairn_records::volumes::HOLDERS;
 use cairn_service::Batch;
 use cairn_stdx::planted;
 use cairn_types::VolumeId;
@@ -33,6 +35,13 @@ const RELEASE_WAIT: Duration = Duration::from_secs(1);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
 
 impl Bridge {
+    /// A gateway gives up the lease of a volume that a peer has taken over, but its initiators wait with their caches.
+    pub(super) async fn is_in_use(&self, tracked: &Tracked) -> Result<bool> {
+        let gateway = format!("{HOLDERS}{}", tracked.id().0);
+        let has_initiators = tracked.successor.is_some() && self.site.store.get::<Mark>(&gateway).await?.is_some();
+        Ok(has_initiators || self.site.is_held(tracked.id()).await?)
+    }
+
     /// Locks primaries, waits until no client holds them, and enters them. The caller calls [`Bridge::end_switch`].
     pub(super) async fn begin_switch(&self, group: &mut [Tracked], is_move: bool, wait: Duration) -> Result<()> {
         if group.len() > CUT_MEMBERS_MAX || group.iter().any(|it| it.source().is_some()) {
@@ -45,7 +54,7 @@ impl Bridge {
         self.site.save(Batch::new(), group).await?;
         let deadline = monotonic() + wait;
         for tracked in group.iter() {
-            while !planted!("switch_does_not_wait_for_holders") && self.site.is_held(tracked.id()).await? {
+            while !planted!("switch_does_not_wait_for_holders") && self.is_in_use(tracked).await? {
                 if monotonic() > deadline {
                     let who = match self.site.info(tracked.id()).await?.holder {
                         Some((holder, _)) => cairn_admin::clients::describe(&self.site.local.client, holder).await,
