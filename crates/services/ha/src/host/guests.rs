@@ -194,6 +194,10 @@ impl Guest {
         self.host.path(&format!("run/{}.xml", self.name))
     }
 
+    fn baseline_file(&self) -> String {
+        format!("run/{}.baseline", self.name)
+    }
+
     /// Returns when the supervisor has withdrawn the servers.
     async fn keep(&mut self, is_copy: bool) -> Result<(), HostError> {
         let mut unedited_xml = None;
@@ -230,7 +234,7 @@ impl Guest {
 
     /// The domain as it was when it first started here with this copy. A failure must not keep it from starting.
     async fn unedited_xml(&self, copy: Definition) -> Option<String> {
-        let file = format!("run/{}.baseline", self.name);
+        let file = self.baseline_file();
         let known = self.host.read::<Baseline>(&file).ok().flatten();
         if let Some(baseline) = known.filter(|baseline| baseline.copied_xml == copy.xml) {
             return Some(baseline.dumped_xml);
@@ -288,6 +292,8 @@ impl Guest {
                 }
                 return Err(why);
             }
+            // The same copy gives another domain once its replicas have new ids, and that is no edit.
+            let _ = std::fs::remove_file(self.host.path(&self.baseline_file()));
         }
         self.is_test = copy.is_test;
         Ok(copy)
