@@ -86,8 +86,9 @@ impl Loaded {
         let planned =
             self.cluster.cairn(&[&words[..], &["--dry-run"]].concat()).must_succeed("recover-metadata --dry-run");
         assert!(!self.cluster.dir().join("mds1").exists(), "a dry run makes nothing");
-        self.cluster.cairn(&words).must_fail("an unconfirmed recovery", 1, "may reappear");
-        let done = self.cluster.cairn(&[&words[..], &["--yes"]].concat()).must_succeed("recover-metadata");
+        let recovery = self.cluster.cairn(&words);
+        assert!(recovery.stderr.contains("may reappear"), "{}", recovery.stderr);
+        let done = recovery.must_succeed("recover-metadata");
         assert_eq!(planned, done, "the dry run said what would be done");
         eprintln!("{done}");
         done

@@ -61,7 +61,7 @@ fn a_hardened_cluster_raises_nothing_and_its_backup_needs_the_password() {
     done(&first, "node password --disable");
     done(&first, "metadata backup disabled");
     first.stop("mds");
-    let recover = format!("metadata recover -y -r new -a {addr} --from-backup disabled -p disk/cs");
+    let recover = format!("metadata recover -r new -a {addr} --from-backup disabled -p disk/cs");
     typed(&rescuer, &recover, "never the password\n").must_fail("a wrong password", 4, "does not open the secrets");
     typed(&rescuer, &recover, PASSWORD).must_fail("the old password", 4, "does not open the secrets");
     typed(&rescuer, &recover, NEW_PASSWORD).must_succeed("recover");

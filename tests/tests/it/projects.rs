@@ -76,7 +76,7 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     admin.stop("cs1");
     admin.stop("mds1");
     let recovery =
-        admin.cairn(&["metadata", "recover", "-y", "-r", "new", "-a", &addrs[0], "--from-backup", "backup", "cs1"]);
+        admin.cairn(&["metadata", "recover", "-r", "new", "-a", &addrs[0], "--from-backup", "backup", "cs1"]);
     let offered = recovery.stderr.lines().find_map(|line| line.strip_prefix("  cairn ")?.split(" #").next());
     let offered = Vec::from_iter(offered.expect(&recovery.stderr).split_whitespace());
     admin.start("new", &["mds", "run", "-r", "new"]);

@@ -105,7 +105,6 @@ fn with_stopped_servers(script: &mut Script) {
     }
     script.run(&["recover-metadata -r new -a ADDR5 --dry-run cs1 cs2 scan -o json"]);
     script.run(&["recover-metadata -r new -a ADDR5 --from-backup backup cs1 cs2 scan -o json"]);
-    script.run(&["recover-metadata -r new -a ADDR5 --yes --from-backup backup cs1 cs2 scan -o json"]);
     assert!(script.root().join("new/mds.json").exists(), "the script got as far as a recovery");
 }
 

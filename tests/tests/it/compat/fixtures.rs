@@ -292,8 +292,7 @@ fn is_restored(release: Release, name: &str) {
     needs!("tar", "xz");
     needs_fuse!();
     let mut fixture = Fixture::unpack(&release.file(name));
-    let words =
-        ["recover-metadata", "-y", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
+    let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
     fixture.start();

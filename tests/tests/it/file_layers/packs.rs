@@ -210,7 +210,7 @@ pub(crate) fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (Moun
     let port = &state["mds_ports"][0];
     let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{top}/{label}")).join(" ");
-    let line = format!("recover-metadata -y -r {top}/mds1 -a 127.0.0.1:{port} {options} {sources}");
+    let line = format!("recover-metadata -r {top}/mds1 -a 127.0.0.1:{port} {options} {sources}");
     cluster.cairn(&line.split_whitespace().collect::<Vec<_>>()).must_succeed(&line);
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     let point = MountPoint(cluster.beside(name));

@@ -159,7 +159,7 @@ fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a
     let port = &state["mds_ports"][0];
     let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{top}/{label}")).join(" ");
-    let line = format!("recover-metadata -y -r {top}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}");
+    let line = format!("recover-metadata -r {top}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}");
     cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(&line);
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     let point = MountPoint(cluster.beside("recovered"));

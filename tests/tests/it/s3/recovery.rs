@@ -46,7 +46,7 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
     let port = &state["mds_ports"][0];
-    done(&cluster, &format!("metadata recover -y -r {dir}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}"));
+    done(&cluster, &format!("metadata recover -r {dir}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}"));
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     cluster.stat();
     let ann = ann.start(&mut cluster, "s3", &[]);

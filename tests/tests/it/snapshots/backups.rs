@@ -432,7 +432,7 @@ fn a_recovery_of_the_metadata_does_not_resume_a_restore_that_has_ended() {
     cluster.kill_everything();
     (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
     let sources = format!("--from-backup {} {}", file.display(), servers.map(|it| format!("{dir}/{it}")).join(" "));
-    done(&cluster, &format!("recover-metadata -y -r {dir}/mds1 -a 127.0.0.1:{} {sources}", state["mds_ports"][0]));
+    done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{} {sources}", state["mds_ports"][0]));
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     cluster.stat();
     assert!(!done(&cluster, "job list --unfinished").contains("restore"));

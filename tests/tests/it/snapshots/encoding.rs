@@ -320,7 +320,7 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
         let servers: Vec<String> = (1..=count).map(|number| format!("{dir}/cs{number}")).collect();
         let port = &state["mds_ports"][0];
         let servers = servers.join(" ");
-        done(&cluster, &format!("recover-metadata -y -r {dir}/mds1 -a 127.0.0.1:{port}{options} {servers}"));
+        done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{port}{options} {servers}"));
         cluster.restart("mds1");
         (1..=count).for_each(|number| cluster.restart(&format!("cs{number}")));
         poll("all chunk servers are back", HANGS, || {

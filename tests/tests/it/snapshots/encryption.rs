@@ -69,7 +69,7 @@ fn an_encrypted_volume_leaves_no_plaintext_and_is_recovered_with_its_exported_ke
     let port = &state["mds_ports"][0];
     let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
-    done(&cluster, &format!("recover-metadata -y -r {dir}/mds1 -a 127.0.0.1:{port} {sources}"));
+    done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{port} {sources}"));
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
     poll("all chunk servers are back", HANGS, || {
         cluster.stat()["cs"].as_array()?.iter().all(|cs| cs["state"] == "active").then_some(())

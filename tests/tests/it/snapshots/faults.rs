@@ -187,7 +187,7 @@ fn chains_are_recovered_after_all_metadata_are_lost() {
         let servers = CHUNK_SERVERS.map(|label| format!("{dir}/{label}")).join(" ");
         done(
             &cluster,
-            &format!("recover-metadata -y -r {dir}/mds1 -a 127.0.0.1:{}{source} {servers}", state["mds_ports"][0]),
+            &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{}{source} {servers}", state["mds_ports"][0]),
         );
         ["mds1"].iter().chain(&CHUNK_SERVERS).for_each(|label| cluster.restart(label));
         poll("all chunk servers are back", HANGS, || {

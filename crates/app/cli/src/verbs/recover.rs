@@ -85,7 +85,7 @@ pub struct RecoverArgs {
     /// Lets such volumes end with their data. They may then be smaller than their file systems.
     #[arg(long)]
     accept_short: bool,
-    /// Confirms what the report says may come back wrong.
+    /// Does not ask for confirmation.
     #[arg(short = 'y', long)]
     yes: bool,
     /// Prompts for the cluster password. Needed when this host has no key.
@@ -188,12 +188,12 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         return Ok(Report::done().exit(exit::FAILED));
     }
     let doubts = format!("after this recovery, {}", report.doubts().join("; "));
+    eprintln!("note: {doubts}");
     let Some(mut fresh) = fresh else {
-        eprintln!("note: {doubts}");
         eprintln!("nothing was changed (--dry-run)");
         return Ok(Report::done());
     };
-    crate::confirm::require(args.yes, &doubts)?;
+    crate::confirm::on_terminal(args.yes, "this creates a metadata server with that state")?;
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
     suspend_old_decisions(&mut state, report.index, args.keep_grants);

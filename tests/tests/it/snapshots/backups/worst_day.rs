@@ -186,7 +186,7 @@ impl Keeper {
         (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
         let sources =
             format!("--from-backup {}/metadata {}", self.safe, servers.map(|it| format!("{dir}/{it}")).join(" "));
-        done(&self.cluster, &format!("metadata recover -y -r {dir}/mds1 -a 127.0.0.1:{port} {sources}"));
+        done(&self.cluster, &format!("metadata recover -r {dir}/mds1 -a 127.0.0.1:{port} {sources}"));
         ["mds1"].iter().chain(&servers).for_each(|label| self.cluster.restart(label));
         self.cluster.stat();
         self.load(&self.cluster);
