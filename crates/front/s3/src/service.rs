@@ -165,7 +165,6 @@ impl Service {
         let path = path.get(1..).unwrap_or_default();
         let (bucket, key) = in_host.as_deref().map(|it| (it, path)).or(path.split_once('/')).unwrap_or((path, ""));
         if settings.access_log {
-            self.access_log.admit()?;
             exchange.log(self.access_log.begin(&request, peer, bucket, key));
         }
         if request.method == Method::OPTIONS || request.headers.contains_key(names::ORIGIN) {

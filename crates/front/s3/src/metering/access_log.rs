@@ -1,5 +1,4 @@
-//! The access log: a line of JSON for each request, in a file on the gateway's host. No request waits for it,
-//! but requests are refused while too many lines do.
+//! The access log: a line of JSON for each request, in a file on the gateway's host. No request waits for it.
 
 use super::{Exchange, lock};
 use crate::call::{Peer, header};
@@ -17,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Lines that wait for the disk; further requests are refused.
+/// Lines that wait for the disk; further ones are dropped and counted, so that a full disk stops no customer.
 const BUFFER_SIZE_MAX: usize = 16 << 20;
 const FILE_SIZE_MAX: u64 = 256 << 20;
 const OLD_FILES_MAX: u32 = 3;
@@ -38,6 +37,7 @@ struct Buffer {
     text: String,
     /// Also counts the lines that are being written.
     unwritten_size: usize,
+    lost_lines: u64,
 }
 
 pub struct AccessLog {
@@ -151,17 +151,6 @@ impl AccessLog {
         Arc::new(Self { path, buffer: Mutex::default(), has_lines: Notify::new(), writing: Mutex::default(), duty })
     }
 
-    /// Refuses a request whose line could not be kept.
-    pub fn admit(&self) -> crate::error::Result {
-        if lock(&self.buffer).unwritten_size < BUFFER_SIZE_MAX {
-            return Ok(());
-        }
-        Err(fail!(
-            ServiceUnavailable,
-            "the gateway cannot write its access log; free space on its disk, or run `cairn s3 set --access-log off`"
-        ))
-    }
-
     pub fn begin(self: &Arc<Self>, request: &Parts, peer: Peer, bucket: &str, key: &str) -> Entry {
         let mut fields = format!("\"time\":\"{}\",\"client\":\"{}\"", time(), peer.ip);
         let header = |name| header(&request.headers, name).unwrap_or_default();
@@ -188,8 +177,12 @@ impl AccessLog {
 
     fn push(&self, line: &str) {
         let mut buffer = lock(&self.buffer);
-        buffer.text += line;
-        buffer.unwritten_size += line.len();
+        if buffer.unwritten_size < BUFFER_SIZE_MAX {
+            buffer.text += line;
+            buffer.unwritten_size += line.len();
+        } else {
+            buffer.lost_lines += 1;
+        }
         self.has_lines.notify_one();
     }
 
@@ -224,6 +217,11 @@ impl AccessLog {
         let mut buffer = lock(&self.buffer);
         if outcome.is_ok() {
             buffer.unwritten_size -= text.len();
+            let lost_lines = std::mem::take(&mut buffer.lost_lines);
+            drop(buffer);
+            if lost_lines > 0 {
+                self.push(&format!("{{\"time\":\"{}\",\"lost_lines\":{lost_lines}}}\n", time()));
+            }
         } else {
             buffer.text = text + &buffer.text;
         }
@@ -273,15 +271,15 @@ mod tests {
         fs::write(&dir, "in the way").unwrap();
         let lines = ["first\n".to_owned(), "x".repeat(BUFFER_SIZE_MAX)];
         for line in &lines {
-            log.admit().unwrap();
             log.push(line);
             log.write_buffer(1).unwrap_err();
         }
-        log.admit().unwrap_err();
+        log.push("lost\n");
         fs::remove_file(&dir).unwrap();
         log.write_buffer(1).unwrap();
-        log.admit().unwrap();
         assert!(fs::read_to_string(&log.path).unwrap() == lines.concat());
+        log.write_buffer(1).unwrap();
+        assert!(fs::read_to_string(&log.path).unwrap().ends_with("\"lost_lines\":1}\n"));
         for number in 0..6 {
             log.push(&number.to_string());
             log.write_buffer(1).unwrap();
