@@ -17,6 +17,8 @@ import { useSources } from "./sources";
 type Policy = Schemas["BackupPolicy"];
 type Row = Schemas["BackupPolicyInfo"];
 
+const VERIFY_EVERY_SECONDS_DEFAULT = 30 * 86_400;
+
 function describeOthers({ policy }: Row): string {
   const { all, all_volumes, directories = [], buckets = [], all_buckets } = policy;
   const named = [...directories.map((path) => `directory ${path}`), ...buckets.map((name) => `bucket ${name}`)];
@@ -83,7 +85,10 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
   const hasBuckets = allBuckets.value && !form.hasOthers;
   const target = useField(policy?.target ?? targets[0] ?? "");
   const full = useField(policy?.full_every ? String(policy.full_every) : "");
-  const verify = useField(policy?.verify_every_seconds ? exactInterval(policy.verify_every_seconds) : "");
+  const verifyBefore = policy?.verify_every_seconds ?? VERIFY_EVERY_SECONDS_DEFAULT;
+  const verify = useField(verifyBefore ? exactInterval(verifyBefore) : "");
+  const verifySeconds = verify.value === "" ? 0 : parseInterval(verify.value);
+  const isVerifyChanged = verifySeconds !== verifyBefore;
   const body: Policy = {
     ...form.body,
     target: target.value,
@@ -92,10 +97,10 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     all_volumes: hasVolumes || undefined,
     all_buckets: hasBuckets || undefined,
     full_every: parseCount(full.value) || undefined,
-    verify_every_seconds: parseInterval(verify.value) || undefined,
+    verify_every_seconds: isVerifyChanged ? verifySeconds : policy?.verify_every_seconds,
   };
   const fullError = full.value !== "" && !body.full_every && "Enter a number such as 30.";
-  const verifyError = verify.value !== "" && !body.verify_every_seconds && "Enter a time such as 7d.";
+  const verifyError = verifySeconds === undefined && "Enter a time such as 7d.";
   const options = {
     target: target.value,
     ...form.options,
@@ -105,7 +110,7 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     "all-buckets": hasBuckets,
     "all-buckets=false": !form.hasOthers && !hasBuckets && policy?.all_buckets,
     "full-every": full.value || (policy?.full_every ? "0" : ""),
-    "verify-every": verify.value || (policy?.verify_every_seconds ? "0" : ""),
+    "verify-every": isVerifyChanged && (verify.value || "0"),
   };
   return (
     <ActionDialog

@@ -43,16 +43,18 @@ export function ProjectPage({ name }: { name: string }) {
         <Loaded query={holdings}>
           {(all) => (
             <>
-              <Figures>
-                {{
-                  Quota: quota ? bytes(quota) : "None",
-                  Reserved: bytes(size + files_size),
-                  "Volumes and snapshots": bytes(all.volume_bytes),
-                  Files: bytes(all.file_bytes),
-                  Objects: bytes(all.object_bytes),
-                  Backups: bytes(all.backup_bytes),
-                }}
-              </Figures>
+              <div className="body">
+                <Figures>
+                  {{
+                    Quota: quota ? bytes(quota) : "None",
+                    Reserved: bytes(size + files_size),
+                    "Volumes and snapshots": bytes(all.volume_bytes),
+                    Files: bytes(all.file_bytes),
+                    Objects: bytes(all.object_bytes),
+                    Backups: bytes(all.backup_bytes),
+                  }}
+                </Figures>
+              </div>
               {all.warnings.map((warning) => (
                 <Notice key={warning} tone="warn">
                   {warning}
