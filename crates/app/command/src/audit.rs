@@ -4,7 +4,7 @@
 //! reaches a cluster, and a session of its own keeps it open until [`finish`], however many sessions the command takes.
 
 use crate::exit;
-use cairn_admin::audit::subject::COMMENT;
+use cairn_admin::audit::subject::{self, COMMENT};
 use cairn_admin::audit::{self, Audit, AuditRequest, Intent, Outcome};
 use cairn_client::ClientConfig;
 use cairn_service::{Batch, Handle};
@@ -124,7 +124,8 @@ impl Change {
     async fn named_request(&self, handle: &Handle) -> AuditRequest {
         let mut names = Vec::new();
         for id in &self.subjects {
-            names.extend(cairn_objects::audit::subject_name(handle, self.route, id).await);
+            names.extend(subject::name(handle, self.route, id).await);
+            names.extend(cairn_objects::audit::key_user(handle, self.route, id).await);
         }
         let mut words = self.shown_words();
         if !names.is_empty() {

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 use cairn_admin::access::{Caller, users};
-use cairn_admin::audit::subject::NAME_FIELD;
+use cairn_admin::audit::subject::{self, NAME_FIELD};
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
 pub use cairn_admin::audit::{Intent, recover};
 use cairn_macros::boxed;
@@ -138,7 +138,8 @@ impl Names {
             return Self { volume: volume_name(core, parts).await, other: None };
         }
         let id = parts.uri.path().rsplit('/').next().unwrap_or_default();
-        Self { volume: None, other: cairn_objects::audit::subject_name(&core.handle, &route, id).await }
+        let key_user = cairn_objects::audit::key_user(&core.handle, &route, id).await;
+        Self { volume: None, other: subject::name(&core.handle, &route, id).await.or(key_user) }
     }
 }
 

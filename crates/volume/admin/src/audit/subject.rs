@@ -11,9 +11,14 @@ pub const NAME_FIELD: &str = "(name)";
 /// The word after which the names follow in a recorded command. A shell takes them for a comment.
 pub const COMMENT: &str = "#";
 
-/// The name of the volume or the token with this id. `route` is that of the operation, such as `/tokens/{id}`.
+/// The name of the volume or the token with this id. `route` is that of the operation, such as `/tokens/{id}`. A
+/// failure is left for the request itself to report.
 #[boxed]
-pub async fn name(handle: &Handle, route: &str, id: &str) -> Result<Option<String>> {
+pub async fn name(handle: &Handle, route: &str, id: &str) -> Option<String> {
+    read_name(handle, route, id).await.ok()?
+}
+
+async fn read_name(handle: &Handle, route: &str, id: &str) -> Result<Option<String>> {
     if route.starts_with("/tokens/") {
         return tokens::name_of(&handle.store(), id).await;
     }
