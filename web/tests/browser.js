@@ -423,7 +423,7 @@ const steps = {
         [],
         viewer.url(),
       );
-      if (/\/(users|tokens|sso|stopped|channels)$/.test(viewer.url()))
+      if (["/users", "/tokens", "/sso", "/stopped", "/alerts/channels"].includes(new URL(viewer.url()).pathname))
         await viewer.locator("main .state").getByText("This needs the role admin.").waitFor();
     });
     await visit(viewer, "Volumes");
