@@ -305,7 +305,7 @@ impl Bridge {
             // The names of a primary's snapshots are not the peer's business.
             snapshots: snapshots.iter().filter(|_| !is_primary).map(|it| Label::from(&it.label)).collect(),
             is_primary,
-            is_in_use: is_primary && self.is_in_use(tracked).await?,
+            is_in_use: is_primary && self.has_clients(tracked).await?,
             forked_at: tracked.forked_at.clone(),
             knows_succession: true,
             unsent: Vec::new(),

@@ -36,7 +36,7 @@ const RELEASE_POLL: Duration = Duration::from_millis(5);
 
 impl Bridge {
     /// A gateway gives up the lease of a volume that a peer has taken over, but its initiators wait with their caches.
-    pub(super) async fn is_in_use(&self, tracked: &Tracked) -> Result<bool> {
+    pub(super) async fn has_clients(&self, tracked: &Tracked) -> Result<bool> {
         let gateway = format!("{HOLDERS}{}", tracked.id().0);
         let has_initiators = tracked.successor.is_some() && self.site.store.get::<Mark>(&gateway).await?.is_some();
         Ok(has_initiators || self.site.is_held(tracked.id()).await?)
@@ -54,7 +54,7 @@ impl Bridge {
         self.site.save(Batch::new(), group).await?;
         let deadline = monotonic() + wait;
         for tracked in group.iter() {
-            while !planted!("switch_does_not_wait_for_holders") && self.is_in_use(tracked).await? {
+            while !planted!("switch_does_not_wait_for_holders") && self.has_clients(tracked).await? {
                 if monotonic() > deadline {
                     let who = match self.site.info(tracked.id()).await?.holder {
                         Some((holder, _)) => cairn_admin::clients::describe(&self.site.local.client, holder).await,
