@@ -106,7 +106,7 @@ fn a_tenant_uploads_and_downloads_its_own_images_and_is_audited() {
     other.api.get("/volumes/uploaded/export").expect_problem(404, "not_found");
     own.api.with_header("sec-fetch-site", "same-site").get("/volumes/uploaded/export").expect_problem(403, "forbidden");
 
-    wait_for_audit(&admin, "token:images-a from 127.0.0.1: POST", "/volume-imports?name=chunked");
+    wait_for_audit(&admin, "token:images-a from 127.0.0.1: POST", "/volume-imports?name=chunked&force=true");
     let is_dry_run = |event: &Value| event["text"].as_str().is_some_and(|text| text.contains("name=uploaded&dry_run"));
     assert!(!admin.list("/events?audit=true").iter().any(is_dry_run), "a dry run is not a change");
     wait_for_audit(&admin, "token:images-a from 127.0.0.1: GET", "/volumes/uploaded/export");
