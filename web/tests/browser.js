@@ -427,7 +427,7 @@ const steps = {
         await viewer.locator("main .state").getByText("This needs the role admin.").waitFor();
     });
     await visit(viewer, "Volumes");
-    await viewer.getByRole("checkbox", { name: "Select all" }).check();
+    await viewer.getByRole("checkbox", { name: "Select all" }).click();
     await button(viewer.getByRole("group", { name: "Selection" }), "Delete").focus();
     await viewer.getByRole("tooltip").getByText("This needs the role operator.").waitFor();
     await visit(viewer, "Usage");
