@@ -273,7 +273,7 @@ def outages(site: Site) -> None:
 
     wait("the mirror is in sync", lambda: mirror() == ["secondary", "in-sync"], 60)
     site.lab.cut_power([site.node[4]])
-    follow(peer, printed(peer, "--force", "mirror-degraded"))
+    confirm(peer, printed(peer, "--force", "mirror-degraded"))
     assert mirror()[0] == "primary"
 
     peer.run("systemctl stop cairn-agent@stor3 && systemctl stop cairn-bridge@stor3")
