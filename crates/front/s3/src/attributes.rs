@@ -5,6 +5,7 @@ use crate::error::Result;
 use crate::{acl, documents};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::clock;
+use cairn_objects::feeds::Stamp;
 use cairn_objects::model::{Attributes, Retention};
 use hyper::HeaderMap;
 use s3s::dto::{ObjectLockConfiguration, Tag, Tagging, Timestamp, TimestampFormat};
@@ -134,6 +135,9 @@ pub async fn from_request(call: &Call, bucket: &Bucket, key: &str) -> Result<Att
     if call.header("x-amz-storage-class").is_some_and(|class| !["STANDARD", "REDUCED_REDUNDANCY", ""].contains(&class))
     {
         return Err(fail!(InvalidStorageClass, "the only storage class is STANDARD"));
+    }
+    if call.header(Stamp::SENDER_HEADER).is_some_and(|id| id.parse() == Ok(bucket.id)) {
+        return Err(fail!(InvalidRequest, "a bucket cannot be its own replica; correct the URL of the endpoint"));
     }
     let may_lock = |action| {
         require_object_lock(bucket)?;

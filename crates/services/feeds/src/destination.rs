@@ -5,6 +5,7 @@ use crate::answer::{ErrorAnswer, element};
 use crate::client::{Body, Client, Stream};
 use cairn_objects::feeds::{BATCH_MAX, Stamp, Swept};
 use cairn_wire::mds::MdsError;
+use jiff::fmt::rfc2822::DateTimeParser;
 use md5::{Digest, Md5};
 use quick_xml::escape::{escape, unescape};
 use rusty_s3::actions::ListObjectsV2;
@@ -30,6 +31,27 @@ pub(crate) enum Remote {
     Foreign,
     /// The replica of the version with this sequence number.
     Replica(u64),
+}
+
+/// The answer to a HEAD request.
+#[derive(Clone, Debug)]
+pub(crate) struct Seen {
+    pub remote: Remote,
+    /// Without its quotes.
+    pub etag: Option<String>,
+    /// In seconds, by the clock of the destination.
+    pub modified: Option<u64>,
+}
+
+impl Seen {
+    /// The header with which a change fails if somebody has written the key since.
+    pub fn condition(&self) -> Headers {
+        match (self.remote, &self.etag) {
+            (Remote::Missing | Remote::Hidden, _) => [("if-none-match".to_owned(), "*".to_owned())].into(),
+            (_, Some(etag)) => [("if-match".to_owned(), format!("\"{etag}\""))].into(),
+            (_, None) => Headers::new(),
+        }
+    }
 }
 
 pub(crate) struct Destination<'a> {
@@ -64,7 +86,11 @@ fn failure(status: StatusCode, document: &str) -> Failure {
     let answer = ErrorAnswer::parse(status, document);
     let text = format!("the destination answers {}", answer.text);
     match () {
-        () if status == StatusCode::NOT_IMPLEMENTED => Failure::Refused(text),
+        () if status == StatusCode::NOT_IMPLEMENTED || answer.code == "NotImplemented" => Failure::Unsupported(text),
+        // The next attempt looks at the key again.
+        () if status == StatusCode::PRECONDITION_FAILED || answer.code == "ConditionalRequestConflict" => {
+            Failure::Outage(text)
+        }
         // A proxy may have given up on a request that goes on.
         () if status.is_server_error() => Failure::Unanswered(text),
         () if answer.is_transient || status.is_redirection() || MISCONFIGURED.contains(&&*answer.code) => {
@@ -140,28 +166,45 @@ impl Destination<'_> {
     }
 
     /// `source` is the id of the bucket that is replicated.
-    pub async fn look(&self, key: &str, source: u64) -> Result<Remote, Failure> {
+    pub async fn look(&self, key: &str, source: u64) -> Result<Seen, Failure> {
         // It was never sent, so its deletion must end the refusal.
         if has_dot_segment(key) {
-            return Ok(Remote::Missing);
+            return Ok(Seen { remote: Remote::Missing, etag: None, modified: None });
         }
-        let response = match self.exchange(Method::Head, key, &[], &Headers::new(), Body::None).await {
-            // It changes nothing, however late it arrives.
-            Err(Failure::Unanswered(why)) => return Err(Failure::Outage(why)),
-            outcome => outcome?,
-        };
-        let stamp = response.headers().get(Stamp::HEADER).and_then(|value| Stamp::parse(key, value.as_bytes()));
-        match response.status() {
+        let response = self.read(Method::Head, key, &[]).await?;
+        let header = |name: &str| response.headers().get(name)?.to_str().ok();
+        let stamp = header(Stamp::HEADER).and_then(|value| Stamp::parse(key, value.as_bytes()));
+        let remote = match response.status() {
             StatusCode::OK => {
-                Ok(stamp.filter(|it| it.bucket == source).map_or(Remote::Foreign, |it| Remote::Replica(it.sequence)))
+                stamp.filter(|it| it.bucket == source).map_or(Remote::Foreign, |it| Remote::Replica(it.sequence))
             }
-            StatusCode::NOT_FOUND => Ok(Remote::Missing),
+            StatusCode::NOT_FOUND => Remote::Missing,
             // The service allows no such key, or the object has a customer key. Neither is a replica.
-            StatusCode::BAD_REQUEST if self.is_up().await => Ok(Remote::Foreign),
+            StatusCode::BAD_REQUEST if self.is_up().await => Remote::Foreign,
             // The answer has no document. That of the next request says what is wrong.
-            StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => Ok(Remote::Hidden),
-            status => Err(failure(status, "")),
+            StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => Remote::Hidden,
+            status => return Err(failure(status, "")),
+        };
+        let etag = header("etag").map(|etag| etag.trim_matches('"').to_owned());
+        let modified = header("last-modified").and_then(|date| DateTimeParser::new().parse_timestamp(date).ok());
+        Ok(Seen { remote, etag, modified: modified.and_then(|time| time.as_second().try_into().ok()) })
+    }
+
+    async fn read(&self, method: Method, key: &str, query: &[(&str, &str)]) -> Result<Response<String>, Failure> {
+        match self.exchange(method, key, query, &Headers::new(), Body::None).await {
+            // It changes nothing, however late it arrives.
+            Err(Failure::Unanswered(why)) => Err(Failure::Outage(why)),
+            outcome => outcome,
         }
+    }
+
+    /// False also if the service does not tell.
+    pub async fn keeps_versions(&self) -> Result<bool, Failure> {
+        let response = self.read(Method::Get, "", &[("versioning", "")]).await?;
+        if response.status() != StatusCode::NOT_IMPLEMENTED {
+            check_bucket_status(response.status())?;
+        }
+        Ok(element(response.body(), "Status") == "Enabled")
     }
 
     /// MinIO would store `/a` as `a`, over the replica of another object. It is known by its refusal of the key `/`.
@@ -196,14 +239,13 @@ impl Destination<'_> {
         Ok(id.ok_or_else(|| Failure::Outage("the destination answers without an upload id".to_owned()))?.into_owned())
     }
 
-    pub async fn complete(&self, key: &str, upload: &str, etags: &[String]) -> Result<(), Failure> {
+    pub async fn complete(&self, key: &str, upload: &str, etags: &[String], condition: Headers) -> Result<(), Failure> {
         let mut document = "<CompleteMultipartUpload>".to_owned();
         for (etag, number) in etags.iter().zip(1..) {
             document += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>", escape(etag));
         }
         document += "</CompleteMultipartUpload>";
-        let response =
-            self.call(Method::Post, key, &[("uploadId", upload)], &Headers::new(), Body::Text(document)).await?;
+        let response = self.call(Method::Post, key, &[("uploadId", upload)], &condition, Body::Text(document)).await?;
         // The status is sent before the outcome is known.
         if response.body().contains("<CompleteMultipartUploadResult") {
             Ok(())
@@ -213,15 +255,15 @@ impl Destination<'_> {
     }
 
     /// Deletes an object, or what `query` names of it.
-    pub async fn delete(&self, key: &str, query: &[(&str, &str)]) -> Result<(), Failure> {
-        let response = self.exchange(Method::Delete, key, query, &Headers::new(), Body::None).await?;
+    pub async fn delete(&self, key: &str, query: &[(&str, &str)], condition: Headers) -> Result<(), Failure> {
+        let response = self.exchange(Method::Delete, key, query, &condition, Body::None).await?;
         let is_done = response.status().is_success() || element(response.body(), "Code") == "NoSuchKey";
         if is_done { Ok(()) } else { Err(failure(response.status(), response.body())) }
     }
 
     pub async fn set_tags(&self, key: &str, tags: &[(String, String)]) -> Result<(), Failure> {
         if tags.is_empty() {
-            return self.delete(key, &[("tagging", "")]).await;
+            return self.delete(key, &[("tagging", "")], Headers::new()).await;
         }
         let mut document = "<Tagging><TagSet>".to_owned();
         for (name, value) in tags {
@@ -268,9 +310,10 @@ mod tests {
             (403, "AccessDenied", false),
             (400, "MetadataTooLarge", false),
             (501, "NotImplemented", false),
+            (412, "PreconditionFailed", true),
         ] {
             let failure = failure(StatusCode::from_u16(status).unwrap(), &format!("<Code>{code}</Code>"));
-            assert_eq!(!matches!(failure, Failure::Refused(_)), waits, "{failure}");
+            assert_eq!(!matches!(failure, Failure::Refused(_) | Failure::Unsupported(_)), waits, "{failure}");
         }
     }
 }

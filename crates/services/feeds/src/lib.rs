@@ -27,6 +27,9 @@ enum Failure {
     /// It concerns one object.
     #[error("{0}")]
     Refused(String),
+    /// As `Refused`, because the service lacks a feature.
+    #[error("{0}")]
+    Unsupported(String),
 }
 
 impl From<cairn_objects::Error> for Failure {

@@ -174,9 +174,9 @@ impl Sender {
         lane.failure = None;
         while lane.is_open() {
             let (number, change) = &lane.changes[lane.done];
-            match self.send(batch, *number, change, batch.is_repeated || lane.failures > 0).await {
+            match self.send(batch, *number, change).await {
                 Ok(()) => {}
-                Err(Failure::Refused(why)) => lane.refusal = Some(why),
+                Err(Failure::Refused(why) | Failure::Unsupported(why)) => lane.refusal = Some(why),
                 Err(failure) => {
                     lane.is_doubted |= matches!(failure, Failure::Unanswered(_));
                     lane.failures += 1;
@@ -200,7 +200,7 @@ impl Sender {
         }
     }
 
-    async fn send(&self, batch: &Batch, number: u64, change: &Change, is_repeated: bool) -> Result<(), Failure> {
+    async fn send(&self, batch: &Batch, number: u64, change: &Change) -> Result<(), Failure> {
         if !self.is_replication() {
             let Some(message) = events::message(&self.bucket, &self.rules, number, change) else { return Ok(()) };
             return events::post(&self.client, message).await;
@@ -211,7 +211,7 @@ impl Sender {
         }
         let destination = self.destination()?;
         let replicator = Replicator { objects: &self.objects, bucket: &self.bucket, rules: &self.rules, destination };
-        replicator.apply(change, is_repeated).await
+        replicator.apply(change).await
     }
 }
 

@@ -80,19 +80,59 @@ fn replication(cluster: &Cluster) -> Option<Value> {
     cluster.json(&["s3", "feed", "list"])?.as_array()?.iter().find(|feed| feed["endpoint"] == "far").cloned()
 }
 
-fn create_endpoints(cluster: &Cluster, s3: &S3, far: &str, hook: &Sink) {
+fn create_bucket_endpoint(cluster: &Cluster, s3: &S3, name: &str, place: &str, user: &str) {
     let signer = s3.signer.as_ref().expect("a key");
     let secret = cluster.beside("secret");
     std::fs::write(&secret, &signer.secret_key).expect("write the secret");
-    let run = |line: String| cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(&line);
     let keys = format!("--access-key {} --secret-file {}", signer.access_key, secret.display());
+    let line = format!("s3 endpoint create {name} bucket --url http://{place} --users {user} {keys}");
+    cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(&line);
+}
+
+fn create_endpoints(cluster: &Cluster, s3: &S3, far: &str, hook: &Sink) {
+    let signer = s3.signer.as_ref().expect("a key");
+    let run = |line: String| cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(&line);
     run("s3 user create bob".to_owned());
-    run(format!("s3 endpoint create far bucket --url http://{far}/copy --users bob {keys}"));
+    create_bucket_endpoint(cluster, s3, "far", &format!("{far}/copy"), "bob");
     run(format!("s3 endpoint create hook webhook --url {} --users ann", hook.url()));
     s3.put("/data?replication", REPLICATION).fails(400, "InvalidArgument");
     run("s3 endpoint set far --users ann,bob".to_owned());
     let shown = run("s3 endpoint list -o json".to_owned());
     assert!(!shown.contains(&signer.secret_key) && !shown.contains("SECRET"), "{shown}");
+}
+
+fn await_refusal(cluster: &Cluster, endpoint: &str, cause: &str) {
+    poll(&format!("{endpoint} refuses an object: {cause}"), HANGS, || {
+        let feeds = cluster.json(&["s3", "feed", "list"])?;
+        let feed = feeds.as_array()?.iter().find(|feed| feed["endpoint"] == endpoint)?;
+        feed.to_string().contains(cause).then_some(())
+    });
+}
+
+fn check_that_objects_of_the_destination_are_kept(cluster: &Cluster, s3: &S3) {
+    s3.put("/copy/theirs", "written there").ok();
+    s3.put("/copy/seeded", "the same").ok();
+    s3.put("/data/theirs", "written here").ok();
+    s3.put("/data/seeded", "the same").ok();
+    poll("the conflict shows", HANGS, || (status(s3, "/data/theirs") == "FAILED").then_some(()));
+    assert_eq!(s3.get("/copy/theirs").ok().body, b"written there");
+    poll("an equal object becomes a replica", HANGS, || (status(s3, "/copy/seeded") == "REPLICA").then_some(()));
+
+    s3.put("/copy?versioning", "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>").ok();
+    poll("a later second begins", HANGS, || {
+        s3.put("/data/theirs", "written here").ok();
+        let modified = |target| s3.get(target).ok().header("last-modified").to_owned();
+        (modified("/data/theirs") != modified("/copy/theirs")).then_some(())
+    });
+    poll("it is covered", HANGS, || (s3.get("/copy/theirs").body == b"written here").then_some(()));
+    assert_eq!(s3.get("/copy/theirs?versionId=null").ok().body, b"written there");
+
+    s3.put("/loop", "").ok();
+    s3.put("/loop/key", "the only copy").ok();
+    create_bucket_endpoint(cluster, s3, "itself", &format!("{}/loop", s3.host), "ann");
+    cluster.cairn(&["s3", "feed", "set", "loop", "itself"]).must_succeed("s3 feed set");
+    await_refusal(cluster, "itself", "its own replica");
+    assert_eq!(status(s3, "/loop/key"), "FAILED");
 }
 
 #[test]
@@ -149,6 +189,7 @@ fn a_replica_and_a_webhook_get_every_change_through_an_outage_a_split_and_a_kill
     second.put("/data/later", "x").ok();
     poll("it holds up no other", HANGS, || (status(&second, "/data/later") == "COMPLETED").then_some(()));
     second.get("/copy/later").ok();
+    check_that_objects_of_the_destination_are_kept(&cluster, &second);
     second.delete("/data?replication").ok();
     cluster.cairn(&["s3", "endpoint", "delete", "far"]).must_succeed("s3 endpoint delete");
 }

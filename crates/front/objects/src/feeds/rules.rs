@@ -129,6 +129,8 @@ pub struct Stamp {
 
 impl Stamp {
     pub const HEADER: &str = "x-amz-meta-cairn-source";
+    /// Has the id of the source. It is not stored, so unlike the stamp it does not return with a copy of the replica.
+    pub const SENDER_HEADER: &str = "x-cairn-feed";
 
     pub fn text(self, key: &str) -> String {
         format!("{:016x}-{:016x}-{:08x}", self.bucket, self.sequence, crc32c(key.as_bytes()))

@@ -128,8 +128,6 @@ pub struct Batch {
     pub changes: Vec<Change>,
     /// The keys among them that a split has given to another shard.
     pub moved: Vec<String>,
-    /// Some of them may have been sent already.
-    pub is_repeated: bool,
     /// Asks for the keys of the destination after this one.
     pub sweep: Option<String>,
 }
@@ -463,7 +461,6 @@ impl Consumer {
             first: self.cursor,
             moved: changes.iter().filter(is_moved).map(|change| change.key.clone()).collect(),
             changes,
-            is_repeated,
             sweep: self.sweep.clone().filter(|_| has_room && self.scan.is_none()),
         })
     }

@@ -173,7 +173,7 @@ fn a_batch_that_was_not_confirmed_comes_again_and_its_keys_are_compared_later() 
     shard.put("a");
     let first = shard.take(COPY);
     let second = shard.take(COPY);
-    assert_eq!((first.is_repeated, second.is_repeated), (false, true));
+    assert_eq!((second.first, second.changes.len()), (first.first, 1));
     assert_eq!(shard.drain(COPY), changes(&[(Put, "a")]));
     shard.now_ms += DOUBT_MS - 1;
     assert!(!shard.follow()[0].is_due);
