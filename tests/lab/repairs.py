@@ -110,6 +110,31 @@ def volumes(site: Site) -> None:
     follow(host, "cairn backup verify data")
 
 
+def arrivals(site: Site) -> None:
+    host = site.node[4]
+
+    def serve(name: str) -> str:
+        host.run(f"systemd-run --collect --unit={name} cairn nbd serve data@first --no-tcp --unix /run/{name}.sock")
+        succeeds(host, "the source listens", f"test -S /run/{name}.sock")
+        return f"'nbd+unix:///data@first?socket=/run/{name}.sock'"
+
+    host.run(f"cairn volume import {serve('source')} moved --copy-limit 4K && systemctl stop source")
+    confirm(host, printed(host, "arrival give-up", "arrival-waiting"))
+    host.run("cairn explain arrival-waiting | grep 'given up'")
+    follow(host, printed(host, "arrival resume", "arrival-waiting").replace("URI", serve("other")))
+    host.run("cairn arrival resume moved --copy-limit 0 && cairn arrival wait moved && systemctl stop other")
+    ends(host, "arrival-waiting")
+    host.run("cairn volume export moved arrived --format raw && cmp image arrived")
+
+
+def projects(site: Site) -> None:
+    host = site.node[4]
+    host.run("cairn project create acme --quota 16M && cairn volume create theirs 16M --project acme")
+    assert "acme" in follow(host, printed(host, "project show", "project-quota"))
+    follow(host, printed(host, "project set", "project-quota"))
+    ends(host, "project-quota")
+
+
 def settings(site: Site) -> None:
     host = site.node[4]
     limits = ["mds.wd.max_offline_cs=3", "mds.wd.max_offline_cs_hosts=3"]
@@ -144,6 +169,8 @@ def settings(site: Site) -> None:
 def stores(site: Site) -> None:
     """The directory of a chunk server is missing, and is then replaced by an old copy."""
     host, unit = site.node[4], "cairn-csd@srv-disk1-cs"
+    follow(host, "cairn cs show 1025")
+    changes(host, "cairn cs set 1025 --compaction-budget 2T", f"cat {STORE}/*.conf")
     host.run(f"systemctl stop {unit} && cp -a --sparse=always {STORE} {STORE}.old")
     follow(host, f"cairn doctor cs {STORE} --deep")
     host.run(f"mv {STORE} {STORE}.away && systemctl start {unit}")
@@ -286,4 +313,6 @@ def outages(site: Site) -> None:
     site.lab.cut_power([peer])
 
 
-REPAIRS = [new_clusters, jobs, volumes, settings, stores, removals, gateways, peers, inspections, outages]
+REPAIRS = [
+    new_clusters, jobs, volumes, arrivals, projects, settings, stores, removals, gateways, peers, inspections, outages
+]
