@@ -246,6 +246,10 @@ fn the_services_record_usage_by_themselves_and_a_killed_gateway_leaves_its_count
     ann.put("/kept/a", [7; 100_000]).ok();
     let total = |by: &str, field: &str| usage(&cluster, &format!("current --by {by}"))["rows"][0][field].as_f64();
     poll("the traffic is recorded", HANGS, || total("user", "received_bytes").filter(|bytes| *bytes > 0.0));
+    // The shard publishes it on a timer of its own, and no other gateway will.
+    poll("the size is published", HANGS, || {
+        (cluster.json(&["s3", "bucket", "show", "kept"])?["usage"]["bytes"] == 100_000).then_some(())
+    });
     cluster.kill("s3");
     cluster.kill("agent");
     poll("the bucket accrues", HANGS, || total("user", "stored_byte_hours").filter(|sum| *sum > 0.0));
