@@ -112,10 +112,11 @@ impl Recovery<'_> {
     pub(super) fn shown_path(&self, names: &Names, file: InodeId) -> String {
         match directory_snapshots::original_of(&self.meta.tx, file) {
             Some((root, original)) => format!("{original} in {}/.snapshots", path(names, root)),
-            None if directory_snapshots::has_borrowers(&self.meta.tx, file) && !names.contains_key(&file) => {
+            None if names.contains_key(&file) => path(names, file),
+            None if directory_snapshots::has_borrowers(&self.meta.tx, file) => {
                 format!("{file}, which was removed and is in a snapshot")
             }
-            None => path(names, file),
+            None => format!("{file}, which is in no directory"),
         }
     }
 

@@ -451,10 +451,10 @@ impl fmt::Display for Report {
             writeln!(f, "Others may hold S3 objects that were written after the backup; those cannot be read.")?;
         }
         if !self.unknown_sizes.is_empty() {
-            writeln!(f, "Block volumes whose size is unknown:")?;
+            writeln!(f, "Block volumes whose size is unknown, with a size that holds their data:")?;
         }
         for (volume, name, size) in &self.unknown_sizes {
-            writeln!(f, "  {volume:<9} {}: at least {}", escape(name), format_size(*size))?;
+            writeln!(f, "  {volume:<9} {}: {}", escape(name), format_size(*size))?;
         }
         if !self.inexact_files.is_empty() {
             writeln!(f, "Files that were written since the backup, and whose exact size is unknown:")?;

@@ -454,6 +454,7 @@ fn switched(all: Vec<Switched>) -> Report {
                 format!("writes after {} ({age} ago) are lost here", format_time(time))
             }
             (_, _, Some(snapshot)) => format!("diverged data is kept in snapshot {snapshot}"),
+            _ if it.warning.is_some() => "switched, with a warning".to_owned(),
             _ => "nothing is lost".to_owned(),
         };
         [it.volume.clone(), or_dash(it.primary.as_ref()), outcome]
