@@ -55,15 +55,12 @@ fn linked(tree: &str, messages: &str) -> Result<Vec<Library>, String> {
         }
     }
     let mut libraries = Vec::new();
-    for (package, mut artifacts) in packages {
-        // A package that is also used at build time may be compiled for that a second time, without optimization.
-        if artifacts.len() > 1 {
-            artifacts.retain(|artifact| artifact.is_optimized);
-        }
-        if artifacts.len() != 1 {
-            return Err(format!("Cargo's messages do not show which library of {package} is linked"));
-        }
-        libraries.push(artifacts.remove(0).library);
+    for (package, artifacts) in packages {
+        // A package that is also used at build time may be compiled for that a second time. That copy is optimized only
+        // if the profile names the package. Then the messages do not tell them apart, so the larger one counts.
+        let size = |artifact: &Artifact| std::fs::metadata(&artifact.library.path).map_or(0, |file| file.len());
+        let linked = artifacts.into_iter().max_by_key(|artifact| (artifact.is_optimized, size(artifact)));
+        libraries.push(linked.ok_or_else(|| format!("Cargo's messages show no library of {package}"))?.library);
     }
     Ok(libraries)
 }
@@ -118,11 +115,21 @@ mod tests {
     }
 
     #[test]
-    fn a_library_that_is_missing_or_ambiguous_is_an_error() {
+    fn a_library_that_is_missing_is_an_error() {
         let mut messages = messages();
-        let idna = messages.pop().unwrap();
+        messages.pop();
         assert!(linked(TREE, &messages.join("\n")).unwrap_err().contains("idna v1.1.0"));
-        messages.extend([idna.clone(), idna]);
-        assert!(linked(TREE, &messages.join("\n")).unwrap_err().contains("idna v1.1.0"));
+    }
+
+    #[test]
+    fn of_two_optimized_copies_the_larger_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let copies = [("small", 1), ("large", 3), ("middle", 2)].map(|(name, size)| {
+            let stem = dir.path().join(name);
+            std::fs::write(stem.with_extension("rlib"), vec![0; size]).unwrap();
+            message("registry+index#log@1.0.0", "log", "z").replace("log-z", stem.to_str().unwrap())
+        });
+        let libraries = linked("cairn v0.4.0\nlog v1.0.0\n", &copies.join("\n")).unwrap();
+        assert_eq!(Vec::from_iter(libraries.iter().map(|it| &it.path)), [&dir.path().join("large.rlib")]);
     }
 }
