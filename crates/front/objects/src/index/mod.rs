@@ -288,18 +288,16 @@ impl Index {
         }
         self.commits += 1;
         let changed: BTreeSet<Bytes> = self.undo.drain(..).map(|(key, _)| key).collect();
-        let content = encode(&changed.iter().map(|key| (key, &self.overlay[key])).collect::<Vec<_>>());
+        let (start, content) = self.next_record(&changed);
         self.changed.extend(changed);
-        let size = (RECORD_HEADER + content.len()).next_multiple_of(PAGE);
-        if self.log_len + size > LOG_SIZE {
+        let end = start + (RECORD_HEADER + content.len()).next_multiple_of(PAGE);
+        if end > LOG_SIZE {
             return self.with_reserve(Self::checkpoint);
         }
         let len = (content.len() as u32).to_le_bytes();
         let sum = crc32c(&content).to_le_bytes();
         let append = |index: &mut Self| {
-            index
-                .device
-                .write_durably(LOG_START + index.log_len as u64, [&index.salt[..], &len, &sum, &content].concat())
+            index.device.write_durably(LOG_START + start as u64, [&index.salt[..], &len, &sum, &content].concat())
         };
         match append(self) {
             Err(BlockError::NoSpace) => {
@@ -308,8 +306,13 @@ impl Index {
             }
             outcome => outcome?,
         }
-        self.log_len += size;
+        self.log_len = end;
         Ok(())
+    }
+
+    /// The content of a log record with the current values of `keys`.
+    fn encode_changes(&self, keys: &BTreeSet<Bytes>) -> Vec<u8> {
+        encode(&keys.iter().map(|key| (key, &self.overlay[key])).collect::<Vec<_>>())
     }
 
     fn checkpoint(&mut self) -> Result<(), Error> {
@@ -329,6 +332,7 @@ impl Index {
         }
         self.changed.clear();
         self.log_len = 0;
+        self.space.last_keys = None;
         Ok(())
     }
 

@@ -1,9 +1,11 @@
 //! An index in a full cluster. It goes on with the reserve of the chunk servers, and refuses whatever adds to it.
 
-use super::file::LOG_SIZE;
-use super::{Index, failed};
+use super::file::{LOG_SIZE, PAGE};
+use super::{Index, RECORD_HEADER, failed};
 use crate::Error;
+use bytes::Bytes;
 use cairn_types::Reserve;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::{Duration, Instant};
@@ -22,6 +24,8 @@ pub(super) struct Space {
     found_full_at: Option<Instant>,
     /// Bytes of records that checkpoints have removed, less those that they have added since.
     pub removed_size: u64,
+    /// The keys of the last record, if it was written in a full cluster and has one page.
+    pub last_keys: Option<BTreeSet<Bytes>>,
 }
 
 impl Space {
@@ -38,6 +42,27 @@ impl Index {
             self.space.set_full(!self.file.has_space()?);
         }
         if self.space.found_full_at.is_some() { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// The place in the log and the content of the record that commits `changed`.
+    ///
+    /// A page for each deletion would use up the reserve. So in a full cluster, a record replaces the last one while the
+    /// changes of both fit one page. A page is written atomically, so a crash leaves one of the two.
+    pub(super) fn next_record(&mut self, changed: &BTreeSet<Bytes>) -> (usize, Vec<u8>) {
+        let fits_page = |content: &[u8]| RECORD_HEADER + content.len() <= PAGE;
+        if let Some(mut keys) = self.space.last_keys.take() {
+            keys.extend(changed.iter().cloned());
+            let content = self.encode_changes(&keys);
+            if fits_page(&content) {
+                self.space.last_keys = Some(keys);
+                return (self.log_len - PAGE, content);
+            }
+        }
+        let content = self.encode_changes(changed);
+        if self.space.found_full_at.is_some() && fits_page(&content) {
+            self.space.last_keys = Some(changed.clone());
+        }
+        (self.log_len, content)
     }
 
     pub(super) fn is_log_nearly_full(&self) -> bool {
@@ -95,6 +120,34 @@ mod tests {
 
         fn set_reserve(&self, reserve: Reserve) {
             *lock(&self.reserve) = reserve;
+        }
+    }
+
+    #[test]
+    fn deletions_in_a_full_cluster_share_pages_of_the_log_and_survive_a_crash() {
+        let key = |number: usize| format!("k{number:060}").into_bytes();
+        // The power fails during one more commit, whose page may or may not reach the disk.
+        for count in [2, 3, 62, 63, 64, 65, 66, 130, 200, 2000] {
+            let device = Arc::new(Filling::default());
+            let mut index = Index::open(device.clone()).unwrap();
+            (0..=count).for_each(|number| index.put(key(number), &number));
+            index.commit().unwrap();
+            let before = index.log_len;
+            device.is_full.store(true, Ordering::Relaxed);
+            for number in 0..count {
+                index.delete(key(number));
+                index.commit().unwrap();
+            }
+            assert!((index.log_len - before) / PAGE <= 2 + count / 50, "{count}: {}", index.log_len - before);
+
+            lock(&device.memory).remaining = Some(1);
+            index.put(key(count), &0_usize);
+            assert!(index.commit().is_err());
+            drop(index);
+            lock(&device.memory).remaining = None;
+            lock(&device.memory).lose_cache();
+            let left = Index::open(device).unwrap().first::<usize>(b"k", usize::MAX).unwrap();
+            assert!(left == [(key(count), count)] || left == [(key(count), 0)], "{count}: {} are left", left.len());
         }
     }
 
