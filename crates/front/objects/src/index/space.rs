@@ -46,8 +46,8 @@ impl Index {
 
     /// The place in the log and the content of the record that commits `changed`.
     ///
-    /// A page for each deletion would use up the reserve. So in a full cluster, a record replaces the last one while the
-    /// changes of both fit one page. A page is written atomically, so a crash leaves one of the two.
+    /// A page for each deletion would use up the reserve. So in a full cluster, a record replaces the last one while
+    /// the changes of both fit one page. A page is written atomically, so a crash leaves one of the two.
     pub(super) fn next_record(&mut self, changed: &BTreeSet<Bytes>) -> (usize, Vec<u8>) {
         let fits_page = |content: &[u8]| RECORD_HEADER + content.len() <= PAGE;
         if let Some(mut keys) = self.space.last_keys.take() {
