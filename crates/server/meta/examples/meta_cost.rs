@@ -180,10 +180,17 @@ fn allocate(bench: &mut Bench, volume: VolumeId, epoch: Epoch) {
     println!("{:<28} {:>7} B", "  per chunk", bytes as u64 / CHUNKS);
     let mut answering: Vec<_> = bench.meta.servers().map(|(cs, _)| cs).collect();
     let cs = answering.remove(0);
-    let chunks = Vec::new();
-    let failed = bench.encode(MdsRequest::ReplicaFailed { volume, epoch, cs, chunks, answering });
+    let failed = MdsRequest::ReplicaFailed { volume, epoch, cs, chunks: Vec::new(), answering };
     let start = Instant::now();
-    bench.apply(&failed).unwrap();
+    // Each call takes a part of a large volume.
+    loop {
+        let command = bench.encode(failed.clone());
+        match bench.apply(&command) {
+            Err(MdsError::Unavailable(_)) => {}
+            Err(error) => panic!("{error}"),
+            Ok(_) => break,
+        }
+    }
     report("replica failed, per chunk", start, CHUNKS as usize / 4);
     let start = Instant::now();
     let ticks = 50;
