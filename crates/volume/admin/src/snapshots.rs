@@ -7,6 +7,7 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_records::mirrors::{Keys, Pair};
 use cairn_service::table;
+use cairn_stdx::ColdSort;
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::layers::{LayerInfo, LayerState, SnapshotInfo};
@@ -157,7 +158,7 @@ pub async fn clones(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<Vec<Vo
             }
         }
     }
-    clones.sort();
+    clones.cold_sort();
     clones.dedup();
     Ok(clones)
 }
