@@ -16,7 +16,7 @@ use cairn_command::exit::usage;
 use cairn_command::report::Report;
 use cairn_env::BufMut;
 use cairn_env::block::BlockOp;
-use cairn_stdx::{ColdSort, Rng};
+use cairn_stdx::Rng;
 use cairn_types::format_size;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ async fn back_up(local: &Local, target: &str, new: &NewBackup) -> Result<(f64, c
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
-    values.cold_sort_by(f64::total_cmp);
+    values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 

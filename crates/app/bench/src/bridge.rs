@@ -17,7 +17,6 @@ use cairn_command::report::Report;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_export::Cluster;
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::layers::ChainOf;
@@ -84,7 +83,7 @@ async fn open(site: &cairn_access::Site, name: &str) -> Result<Volume> {
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
-    values.cold_sort_by(f64::total_cmp);
+    values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 

@@ -1,6 +1,5 @@
 //! CPU time and memory of processes, from `/proc`.
 
-use cairn_stdx::ColdSort;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ pub fn servers(roles: &[&str]) -> Vec<ServerProcess> {
             (config_dir(&entry.path()) == config).then(|| ServerProcess { pid, role: (*role).to_owned() })
         })
         .collect();
-    found.cold_sort_by_key(|server| server.pid);
+    found.sort_by_key(|server| server.pid);
     found
 }
 

@@ -10,7 +10,7 @@ use cairn_command::report::Report;
 use cairn_env::BufMut;
 use cairn_erasure::{Code, Kernel, Transform};
 use cairn_export::{Cluster, Volume};
-use cairn_stdx::{ColdSort, Rng};
+use cairn_stdx::Rng;
 use cairn_types::VolumeId;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, VolumeSource};
@@ -141,7 +141,7 @@ async fn compared(name: &str, target: f64, direction: Direction, volumes: [&Volu
     for _ in 0..ROUNDS {
         rounds.push((iops(volumes[0], direction, span).await?, iops(volumes[1], direction, span).await?));
     }
-    rounds.cold_sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
+    rounds.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
     let (ours, replicas) = rounds[ROUNDS / 2];
     let note = format!("{ours:.0} of {replicas:.0} op/s with replicas=3");
     Ok(Line::new(name, 100.0 * ours / replicas, "%", Goal::AtLeast, target, note))

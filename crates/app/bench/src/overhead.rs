@@ -10,7 +10,6 @@ use super::{BenchArgs, raw_dir, report_of, suite};
 use anyhow::{Context as _, Result, bail};
 use cairn_command::context::Context;
 use cairn_command::report::Report;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::layers::ChainOf;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -48,7 +47,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     for direction in ["writes", "reads"] {
         let round = |_| Ok(100.0 * with.round(direction)? / without.round(direction)?);
         let mut shares = (0..ROUNDS).map(round).collect::<Result<Vec<f64>>>()?;
-        shares.cold_sort_by(f64::total_cmp);
+        shares.sort_by(f64::total_cmp);
         let low = shares[ROUNDS / 4];
         let high = shares[ROUNDS * 3 / 4];
         let note = format!("of the rate without; half of {ROUNDS} rounds between {low:.1} and {high:.1} %");

@@ -13,7 +13,6 @@ use cairn_command::context::Context;
 use cairn_command::report::Report;
 use cairn_env_real::trust::{NodeKey, Trust};
 use cairn_export::Volume;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::projects::{KeyState, LimitedHost, ProjectRequest, Right};
 use cairn_wire::mds::{MdsRequest, SessionKind};
@@ -122,7 +121,7 @@ async fn take_turns(volumes: &[Volume], shape: &Shape, round_count: usize) -> Re
 fn line(name: &str, depth: u32, rounds: &[Round]) -> Line {
     let quartiles = |figure: fn(&Round) -> f64| {
         let mut figures: Vec<f64> = rounds.iter().map(figure).collect();
-        figures.cold_sort_by(f64::total_cmp);
+        figures.sort_by(f64::total_cmp);
         [1, 2, 3].map(|quartile| figures[figures.len() * quartile / 4])
     };
     let base = quartiles(|round| round[0])[1];

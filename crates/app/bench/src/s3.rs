@@ -9,7 +9,6 @@ use cairn_command::exit::usage;
 use cairn_command::report::Report;
 use cairn_objects::now_ms;
 use cairn_s3::signer::Signer;
-use cairn_stdx::ColdSort;
 use cairn_supervisor::{Lifetime, Log, Process, pause};
 use cairn_types::format_size;
 use std::io::Read;
@@ -206,7 +205,7 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
         client.get(&format!("/many?list-type=2&start-after={:02x}", n * 6)).map(|_| begun.elapsed().as_secs_f64() * 1e3)
     };
     let mut times = (0..21).map(time_page).collect::<Result<Vec<f64>>>()?;
-    times.cold_sort_by(f64::total_cmp);
+    times.sort_by(f64::total_cmp);
     let page_note = format!("median of 21; longest {:.0} ms", times[20]);
     let put_note = format!("{late:.0}/s and {early:.0}/s");
     Ok([

@@ -11,7 +11,6 @@ use cairn_command::context::Context;
 use cairn_command::report::Report;
 use cairn_env_real::trust::{Roster, Trust};
 use cairn_export::{Cluster, Volume};
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
@@ -62,7 +61,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
             volume.close().await?;
         }
         secured.close().await?;
-        lines.cold_sort_by_key(|line| !line.name.starts_with("TLS"));
+        lines.sort_by_key(|line| !line.name.starts_with("TLS"));
         Ok(lines)
     })?;
     report_of(&lines)
@@ -111,7 +110,7 @@ async fn compare(volumes: &[Volume; 3], name: &str, shape: &Shape, target: f64, 
     let sorted = |figure: &dyn Fn(&[f64; 3]) -> f64| {
         // The first round only warms up.
         let mut figures: Vec<f64> = rounds[1..].iter().map(figure).collect();
-        figures.cold_sort_by(f64::total_cmp);
+        figures.sort_by(f64::total_cmp);
         [1, 2, 3].map(|quartile| figures[figures.len() * quartile / 4])
     };
     let plain = sorted(&|rates| rates[0])[1];

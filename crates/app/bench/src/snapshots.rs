@@ -10,7 +10,7 @@ use cairn_command::report::Report;
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_env::{Buf, BufMut};
 use cairn_export::{Cluster, Volume};
-use cairn_stdx::{ColdSort, Rng};
+use cairn_stdx::Rng;
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
 use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, ChainOf};
@@ -85,7 +85,7 @@ async fn compared(
     for _ in 0..ROUNDS {
         rounds.push((iops(baseline, direction).await?, iops(device, direction).await?));
     }
-    rounds.cold_sort_by(|a, b| (a.1 / a.0).total_cmp(&(b.1 / b.0)));
+    rounds.sort_by(|a, b| (a.1 / a.0).total_cmp(&(b.1 / b.0)));
     let (plain, ours) = rounds[ROUNDS / 2];
     let range = [rounds[0], rounds[ROUNDS - 1]].map(|(plain, ours)| 100.0 * ours / plain);
     let note = format!("{ours:.0} of {plain:.0} op/s; rounds from {:.0} to {:.0} %", range[0], range[1]);
@@ -164,8 +164,8 @@ async fn stall_line(context: &Context, cluster: &Cluster, size: u64, direction: 
     }
     other.close().await?;
     volume.close().await?;
-    with.cold_sort_by(f64::total_cmp);
-    without.cold_sort_by(f64::total_cmp);
+    with.sort_by(f64::total_cmp);
+    without.sort_by(f64::total_cmp);
     let note = format!(
         "median of {CUTS}, worst {:.1} ms; without a snapshot {:.1} ms, worst {:.1} ms",
         with[CUTS - 1],

@@ -17,7 +17,6 @@ use cairn_nvme::initiator::{Host, Options, block_command};
 use cairn_nvme::proto::Status;
 use cairn_nvme::proto::command::nvm;
 use cairn_nvme::proto::pdu::Digests;
-use cairn_stdx::ColdSort;
 use cairn_supervisor::{Lifetime, Log, Process};
 use cairn_types::format_size;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -143,7 +142,7 @@ fn block_lines(dir: &Path, size: u64) -> Result<Vec<Line>> {
 /// The pair of samples, baseline first, with the median ratio.
 fn median<T: Copy>(mut pairs: Vec<(T, T)>, figure: fn(&T) -> f64) -> (T, T, f64) {
     let ratio = |(baseline, ours): &(T, T)| figure(ours) / figure(baseline);
-    pairs.cold_sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+    pairs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
     let pair = pairs[pairs.len() / 2];
     (pair.0, pair.1, ratio(&pair))
 }

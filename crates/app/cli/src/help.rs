@@ -2,7 +2,6 @@
 
 use crate::aliases::{self, ALIASES};
 use crate::{Cli, tree};
-use cairn_stdx::ColdSort;
 use clap::builder::CommandExt;
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use std::ffi::OsString;
@@ -76,7 +75,7 @@ pub fn print_all() {
     let groups = [(COMMON_HEADING, common)].into_iter().chain(groups(&root));
     let mut sections: Vec<_> = groups.map(|(heading, all)| (heading, listing(all.into_iter().map(entry)))).collect();
     let mut aliases = ALIASES.to_vec();
-    aliases.cold_sort_by_key(|(_, alias)| *alias);
+    aliases.sort_by_key(|(_, alias)| *alias);
     sections.push(("Aliases", listing(aliases.into_iter().map(|(name, alias)| Command::new(alias).about(name)))));
     let texts: Vec<_> = sections.into_iter().map(|(heading, all)| section(heading, all, "{subcommands}")).collect();
     // Without its styles.
@@ -107,7 +106,7 @@ fn common(root: &Command) -> impl Iterator<Item = (&Command, &'static str)> {
 /// The listed verbs of a noun. A noun below it has its own in parentheses.
 fn verbs(noun: &Command) -> Vec<String> {
     let mut all: Vec<_> = noun.get_subcommands().filter(|it| !it.is_hide_set()).collect();
-    all.cold_sort_by_key(|it| it.get_display_order());
+    all.sort_by_key(|it| it.get_display_order());
     let word = |it: &Command| {
         if it.has_subcommands() {
             format!("{} ({})", it.get_name(), verbs(it).join(", "))

@@ -7,7 +7,6 @@ use crate::table;
 use crate::units::{format_seconds, format_time};
 use anyhow::Result;
 use cairn_admin::Code;
-use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, format_size};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -99,7 +98,7 @@ impl Thing {
         let mut fields = Vec::new();
         flatten("", item, &mut fields);
         let first = self.keys.iter().copied().chain(self.columns.iter().map(|(_, key)| *key));
-        fields.cold_sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
+        fields.sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
         let width = fields.iter().map(|(path, _)| title(path).chars().count()).max().unwrap_or(0);
         let line = |(path, text): &(String, String)| escape(&format!("{:width$}  {text}", title(path))).into_owned();
         fields.iter().map(line).collect::<Vec<_>>().join("\n")

@@ -3,7 +3,6 @@
 use crate::format::bytes;
 use crate::tables::Table;
 use cairn_ha::status::{GroupStatus, NodeStatus, ResourceStatus};
-use cairn_stdx::ColdSort;
 
 /// The columns of [`resources`].
 pub const RESOURCES: &str = "RESOURCE GROUP STATUS NODE KIND";
@@ -41,7 +40,7 @@ fn needs_attention(group: &GroupStatus) -> bool {
 pub fn resources(groups: &[GroupStatus]) -> Table {
     let mut rows: Vec<(&GroupStatus, &ResourceStatus)> =
         groups.iter().flat_map(|group| group.resources.iter().map(move |resource| (group, resource))).collect();
-    rows.cold_sort_by_key(|(group, _)| !needs_attention(group));
+    rows.sort_by_key(|(group, _)| !needs_attention(group));
     let place = |group: &GroupStatus| {
         let target = group.target.as_ref().map(|node| format!(" -> {node}")).unwrap_or_default();
         format!("{}{target}", group.node.as_deref().unwrap_or("-"))

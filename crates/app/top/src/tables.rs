@@ -3,7 +3,6 @@
 use crate::Status;
 use crate::format::{bytes, count, millis, percent, uptime};
 use cairn_admin::cluster::{mds_label, mds_word, state_word};
-use cairn_stdx::ColdSort;
 use cairn_telemetry::{Item, Process, Rates};
 use cairn_types::text::escape;
 use cairn_wire::mds::{CsInfo, CsState};
@@ -154,7 +153,7 @@ fn flags(cs: &CsInfo, item: &Item) -> String {
 pub fn chunk_servers(Status { stat, figures, .. }: &Status) -> Table {
     let is_troubled = |cs: &&CsInfo| cs.state != CsState::Active || cs.stats.flags.0 != 0;
     let mut servers: Vec<_> = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped).zip(&figures.disks).collect();
-    servers.cold_sort_by_key(|(cs, _)| !is_troubled(cs));
+    servers.sort_by_key(|(cs, _)| !is_troubled(cs));
     table(
         &servers,
         &[
@@ -175,7 +174,7 @@ pub fn chunk_servers(Status { stat, figures, .. }: &Status) -> Table {
 /// All columns of the clients, the busiest first.
 pub fn clients(Status { stat, figures, .. }: &Status) -> Table {
     let mut clients: Vec<_> = stat.clients.iter().zip(&figures.clients).collect();
-    clients.cold_sort_by(|(a, x), (b, y)| y.window.iops().total_cmp(&x.window.iops()).then(b.leases.cmp(&a.leases)));
+    clients.sort_by(|(a, x), (b, y)| y.window.iops().total_cmp(&x.window.iops()).then(b.leases.cmp(&a.leases)));
     table(
         &clients,
         &[

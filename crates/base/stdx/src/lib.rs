@@ -15,11 +15,9 @@ mod range_locks;
 pub mod repeats;
 pub mod rng;
 mod slab;
-mod sort;
 
 pub use boxed_future::BoxedFuture;
 pub use hash::{FixedMap, FixedSet};
 pub use range_locks::RangeLocks;
 pub use rng::Rng;
 pub use slab::Slab;
-pub use sort::ColdSort;

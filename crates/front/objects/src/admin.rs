@@ -9,7 +9,6 @@ use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{NewKey, Scheme, node, now_ms, random_u64};
 use cairn_macros::boxed;
 use cairn_service::{Batch, Error};
-use cairn_stdx::ColdSort;
 use cairn_types::name::{NameRule, is_plain};
 use cairn_wire::mds::{MdsError, ask};
 use serde::Serialize;
@@ -473,7 +472,7 @@ impl Catalog {
             }
         };
         let mut all: Vec<UserInfo> = users.iter().map(describe).collect();
-        all.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 

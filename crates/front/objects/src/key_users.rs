@@ -11,7 +11,6 @@ use cairn_admin::plans::{self, Terms};
 use cairn_export::keys::{KeyReference, S3_KEY, root_key};
 use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
 use cairn_service::Batch;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::encryption::KeyId;
 
@@ -109,7 +108,7 @@ impl Catalog {
         }
         // A recovery of the metadata can lose records of uses, so here they only say where to look first.
         let objects = objects.await?;
-        buckets.cold_sort_by_key(|it| !used.contains(&it.id));
+        buckets.sort_by_key(|it| !used.contains(&it.id));
         for bucket in &buckets {
             for (kind, what) in [(Kind::Versions, "object"), (Kind::Uploads, "the unfinished upload of")] {
                 match objects.first_with_key(bucket, kind, &key.id).await {

@@ -14,7 +14,6 @@ use cairn_client::ClientConfig;
 use cairn_env::Buf;
 use cairn_env_real::spawn_local;
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, Subscription};
-use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
 use cairn_types::VolumeId;
 use futures::future::LocalBoxFuture;
@@ -207,7 +206,7 @@ impl Inner {
         } else if !is_guest && !gateways.contains(&self.me) {
             self.store.commit(Batch::new().put_ephemeral(self.me.key(), &self.me)).await?;
             gateways.push(self.me.clone());
-            gateways.cold_sort_by(|a, b| a.id.cmp(&b.id));
+            gateways.sort_by(|a, b| a.id.cmp(&b.id));
         }
         let layout = read_layout(&self.store).await?;
         let shards = layout.as_ref().map_or(0, |layout| layout.indexes.len());

@@ -2,7 +2,6 @@
 
 use crate::error::{Error, Result, require};
 use crate::message::Message;
-use cairn_stdx::ColdSort;
 use std::fs::File;
 use std::io;
 use std::rc::Rc;
@@ -39,7 +38,7 @@ impl Regions {
         let mapping = GuestRegionMmap::new(map(message.file()?, file_offset, size)?, GuestAddress(guest_address));
         let mapping = Arc::new(mapping.ok_or(Error::Protocol("a memory region ends beyond the address space"))?);
         self.0.push(Region { guest_address, size, user_address, mapping });
-        self.0.cold_sort_by_key(|region| region.guest_address);
+        self.0.sort_by_key(|region| region.guest_address);
         Ok(())
     }
 

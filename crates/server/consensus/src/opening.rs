@@ -13,7 +13,6 @@ use crate::startup_check::StartupCheck;
 use crate::store::LogStore;
 use crate::wal::Wal;
 use crate::wire::Identity;
-use cairn_stdx::ColdSort;
 use cairn_types::{Instant, MdsId};
 use raft::{ProgressState, RawNode, StateRole};
 use std::collections::{BTreeMap, VecDeque};
@@ -150,7 +149,7 @@ impl Node {
                         in_snapshot: progress.state == ProgressState::Snapshot,
                     })
                     .collect();
-                peers.cold_sort_by_key(|peer| peer.id);
+                peers.sort_by_key(|peer| peer.id);
                 peers
             }
             _ => Vec::new(),

@@ -1,7 +1,5 @@
 //! Sets and runs of the blocks of a chunk.
 
-use cairn_stdx::ColdSort;
-
 pub(crate) fn empty_block_set(block_count: u32) -> Vec<u64> {
     vec![0; block_count.div_ceil(64) as usize]
 }
@@ -51,7 +49,7 @@ pub(crate) fn widen_runs(runs: &[(u32, u32)], count_max: usize) -> Vec<(u32, u32
     }
     let mut gaps: Vec<(u32, usize)> =
         runs.windows(2).enumerate().map(|(at, pair)| (pair[1].0 - pair[0].0 - pair[0].1, at)).collect();
-    gaps.cold_sort_by(|a, b| b.cmp(a));
+    gaps.sort_by(|a, b| b.cmp(a));
     gaps.truncate(count_max - 1);
     let mut kept: Vec<usize> = gaps.into_iter().map(|(_, at)| at).collect();
     kept.sort_unstable();

@@ -3,7 +3,6 @@
 
 use crate::repository::{CsIdentity, RepositoryError, system};
 use crate::signature::SUPERBLOCK_SLOTS;
-use cairn_stdx::ColdSort;
 use cairn_store::SuperblockError;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ClusterId};
 use std::fs::File;
@@ -111,7 +110,7 @@ fn block_devices() -> Vec<PathBuf> {
     let devices = entries.filter(|entry| entry.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device()));
     let mut devices: Vec<_> =
         devices.filter(|entry| is_wanted(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect();
-    devices.cold_sort();
+    devices.sort();
     devices
 }
 

@@ -5,7 +5,6 @@ use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::{FoundCopy, FoundHeader, FoundStart, is_header_chunk};
-use cairn_stdx::ColdSort;
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
@@ -219,7 +218,7 @@ impl<'a> Stopped<'a> {
                 found => Some(found?),
             };
         }
-        copies.cold_sort_by_key(|copy| (copy.volume, copy.index, copy.chunk));
+        copies.sort_by_key(|copy| (copy.volume, copy.index, copy.chunk));
         Ok((copies, mentioned.into_iter().collect()))
     }
 

@@ -40,7 +40,7 @@ use crate::storage::tiers::Tiers;
 use crate::tx::Tx;
 use crate::volume::chunks::{self, chunks_end};
 use crate::volume::kinds::{Kind, kind_of};
-use cairn_stdx::{ColdSort, planted};
+use cairn_stdx::planted;
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
 };
@@ -189,7 +189,7 @@ fn make(
     recovery.finish();
     recovery.raise_for_compression();
     let Recovery { meta, mut report, .. } = recovery;
-    report.problems.cold_sort();
+    report.problems.sort();
     Ok((meta.into_kv(), report))
 }
 

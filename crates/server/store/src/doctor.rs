@@ -16,7 +16,6 @@ use crate::recovery::{choose_superblock, data_matches, load_tree_page, tree_load
 use crate::state::State;
 use crate::tree::{FIRST_LOG_TREE, TreeLoad, load_order, tree_name};
 use cairn_env::{Buf, DiskError};
-use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
 use cairn_types::{ChunkId, ClusterId, format_size};
 use std::fmt;
@@ -402,7 +401,7 @@ impl Doctor<'_, '_, '_> {
         if !self.deep {
             return;
         }
-        mapped.cold_sort();
+        mapped.sort();
         let mut rest = &mapped[..];
         while let Some((first, ..)) = rest.first() {
             let run = rest.iter().zip(*first..first + READ_SLOTS_MAX).take_while(|((slot, ..), at)| slot == at).count();

@@ -11,7 +11,6 @@ use crate::{
 use cairn_hardware::health::{self, Drive};
 use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Store, Stored};
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -93,7 +92,7 @@ impl Alerts {
                 conditions.into_iter().map(|condition| condition.into_alert(now, now)).collect()
             }
         };
-        alerts.cold_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        alerts.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
         let silences = self.silences().await?;
         let mark = |alert| ActiveAlert { silenced: silences.iter().any(|it| it.covers(&alert, now)), alert };
         Ok(AlertList { alerts: alerts.into_iter().map(mark).collect(), monitored })
@@ -168,7 +167,7 @@ impl Alerts {
         let all = self.store.list::<Silence>(SILENCES).await?;
         let now = crate::now();
         let mut all: Vec<Silence> = all.into_iter().map(|it| it.value).filter(|it| now < it.until).collect();
-        all.cold_sort_by_key(|silence| silence.created);
+        all.sort_by_key(|silence| silence.created);
         Ok(all)
     }
 

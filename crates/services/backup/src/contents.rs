@@ -5,7 +5,6 @@ use crate::objects::Objects;
 use crate::tree::PAGES_AHEAD_MAX;
 use crate::{Error, Result};
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::BLOCK_SIZE;
 use futures::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
@@ -42,8 +41,8 @@ impl Content {
                 runs => content.runs.extend(runs?),
             }
         }
-        content.runs.cold_sort_by_key(|run| run.0);
-        content.holes.cold_sort_by_key(|hole| hole.start);
+        content.runs.sort_by_key(|run| run.0);
+        content.holes.sort_by_key(|hole| hole.start);
         Ok(content)
     }
 

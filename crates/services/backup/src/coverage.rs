@@ -16,7 +16,6 @@ use cairn_admin::{Local, Result, directory_snapshots};
 use cairn_macros::boxed;
 use cairn_policy::Policy;
 use cairn_records::backups::OUTCOMES;
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -368,7 +367,7 @@ pub(crate) async fn inventory(local: &Local) -> Result<Vec<Coverage>> {
         let item = Coverage::new(CoverageKind::Bucket, &bucket.name, bucket.id);
         all.push(item.selected_by(&policies, &|policy| policy.selects_bucket(&bucket.name)));
     }
-    all.cold_sort_by(|one, other| (one.kind.name(), &one.name).cmp(&(other.kind.name(), &other.name)));
+    all.sort_by(|one, other| (one.kind.name(), &one.name).cmp(&(other.kind.name(), &other.name)));
     Ok(all)
 }
 

@@ -8,7 +8,6 @@ use crate::{Error, Result, health};
 use cairn_admin::Local;
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
 use cairn_export::keys::MasterKey;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::encryption::KeyId;
 
 const SIZE_MAX: u64 = 64 << 10;
@@ -79,7 +78,7 @@ pub(crate) async fn wrappings(storage: &Storage, id: &str) -> Result<Vec<Wrapped
         }
     }
     all.retain(|key| key.id == id && key.parts().is_ok());
-    all.cold_sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
+    all.sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
     Ok(all)
 }
 

@@ -6,7 +6,6 @@ use cairn_env_real::runtime;
 use cairn_macros::boxed;
 use cairn_mds::repository::FREE_ADVISED;
 use cairn_service::{Backoff, Duty, Handle};
-use cairn_stdx::ColdSort;
 use cairn_types::format_size;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
@@ -96,7 +95,7 @@ impl HourlyFiles {
                 _ => {}
             }
         }
-        whole.cold_sort_by_key(|(_, metadata)| metadata.mtime());
+        whole.sort_by_key(|(_, metadata)| metadata.mtime());
         abandoned.retain(|(_, left)| whole.last().is_some_and(|(_, newest)| left.mtime() < newest.mtime()));
         Ok(Self { whole, abandoned })
     }

@@ -12,7 +12,6 @@ use cairn_admin::backup_jobs::{self, Kind};
 use cairn_admin::{Local, Result, plans, projects};
 use cairn_macros::boxed;
 use cairn_service::{Batch, Record};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use cairn_wire::mds::projects::{PROJECT_TAG, Project};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
@@ -223,7 +222,7 @@ impl Owner {
         let wanted = if searches_all { vec![None] } else { self.series.keys().map(Some).collect() };
         for series in wanted {
             let (mut ids, protected) = repository.ids_and_protected(series).await?;
-            ids.cold_sort_by(|one, other| one.series.cmp(&other.series));
+            ids.sort_by(|one, other| one.series.cmp(&other.series));
             for (id, manifest) in repository.read(ids).await? {
                 let is_own_cluster = id.series.is_own(local);
 

@@ -6,7 +6,6 @@ use crate::targets;
 use cairn_admin::{Local, Result};
 use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -70,7 +69,7 @@ pub async fn check(local: &Local, target: &str) -> Result<TargetCheck> {
         }
     }
     store.commit(Batch::new().delete(key)).await?;
-    agents.cold_sort_by(|a, b| a.host.cmp(&b.host));
+    agents.sort_by(|a, b| a.host.cmp(&b.host));
     let problem = match agents.first() {
         _ if agents.iter().any(|it| it.error.is_none()) => None,
         Some(AgentAccess { host, error }) => {

@@ -4,7 +4,6 @@ use crate::format::{BackupId, Manifest, Series, VERSION};
 use crate::storage::{Depth, MARKER, REQUESTS_MAX, Storage};
 use crate::targets::BackupTarget;
 use crate::{Error, Result};
-use cairn_stdx::ColdSort;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 
@@ -56,7 +55,7 @@ impl Repository {
         let names = self.storage.list(format!("{MANIFESTS}{directory}"), Depth::All).await?;
         let paths = || names.iter().map(|name| format!("{directory}{name}"));
         let mut ids = Vec::from_iter(paths().filter_map(|path| BackupId::of_path(&path)));
-        ids.cold_sort();
+        ids.sort();
         Ok((ids, paths().filter_map(|path| BackupId::of_protection_path(&path)).collect()))
     }
 

@@ -10,7 +10,6 @@ use cairn_layers::admin::Target;
 use cairn_macros::boxed;
 pub(crate) use cairn_records::exports::{Export, PREFIX, key};
 use cairn_service::{Batch, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::layers::ChainOf;
@@ -133,7 +132,7 @@ pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
         let moving = *is_arriving;
         found.push(PeerExport { name, global_id: tracked.global_id, direction: "in", peer, read_only, moving });
     }
-    found.cold_sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));
+    found.sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));
     Ok(found)
 }
 

@@ -2,8 +2,6 @@
 //!
 //! Only [`prepare`] and [`flush_check`] write to a device. Nothing here prints or asks.
 
-use cairn_stdx::ColdSort;
-
 pub mod devices;
 pub mod facts;
 pub mod flush_check;
@@ -25,7 +23,7 @@ fn read_value(path: impl AsRef<std::path::Path>) -> Option<String> {
 /// The entries of a directory, sorted. A directory that cannot be read has none.
 fn entries(dir: impl AsRef<std::path::Path>) -> Vec<std::path::PathBuf> {
     let mut paths: Vec<_> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.cold_sort();
+    paths.sort();
     paths
 }
 

@@ -10,7 +10,6 @@ use cairn_admin::servers::has_store;
 use cairn_client::LocalClient;
 use cairn_cs::device::{self, StoreLabel};
 use cairn_cs::{CsIdentity, RepositoryError};
-use cairn_stdx::ColdSort;
 use cairn_types::CsId;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -71,7 +70,7 @@ pub enum Use {
 
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {
     let mut all: Vec<PathBuf> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path()).collect();
-    all.cold_sort();
+    all.sort();
     all
 }
 

@@ -7,7 +7,6 @@ use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_client::roster;
 use cairn_macros::boxed;
 use cairn_service::Local;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -88,7 +87,7 @@ impl Inventory {
         let stat = cluster::stat(&local.client).await?;
         let roster = roster::read(&local.client).await?;
         let mut nodes: Vec<_> = roster.nodes.into_values().filter(|node| node.expelled_ns.is_none()).collect();
-        nodes.cold_sort_by_key(|node| node.joined_ns);
+        nodes.sort_by_key(|node| node.joined_ns);
         let store = crate::store(local);
         let stored = store.list::<KnownHost>(KNOWN).await?;
         let known = stored.into_iter().map(|it| (it.key[KNOWN.len()..].to_owned(), it.value)).collect();
@@ -155,7 +154,7 @@ impl Inventory {
                 }
             }
         }
-        hosts.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        hosts.sort_by(|a, b| a.name.cmp(&b.name));
         Self { stat, hosts }
     }
 

@@ -10,7 +10,6 @@ use cairn_env_real::release_level;
 use cairn_ha::maintenance;
 use cairn_macros::boxed;
 use cairn_service::{Local, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::Level;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -236,7 +235,7 @@ impl<'a> Rollout<'a> {
             }
         }
         let leads = |host: &Host| host.metadata_servers.iter().any(|it| Some(it.mds) == inventory.stat.leader);
-        replies.cold_sort_by_key(|reply| (inventory.get(&reply.host_id).is_some_and(leads), reply.name.clone()));
+        replies.sort_by_key(|reply| (inventory.get(&reply.host_id).is_some_and(leads), reply.name.clone()));
         Ok(replies)
     }
 

@@ -9,7 +9,6 @@ use crate::{Error, Result};
 use cairn_macros::boxed;
 use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_service::{Batch, Local, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
@@ -261,7 +260,7 @@ pub async fn list(local: &Local, inventory: &Inventory) -> Result<Vec<Placed>> {
             }
         }
     }
-    all.cold_sort_by(|a, b| (a.service, &a.host).cmp(&(b.service, &b.host)));
+    all.sort_by(|a, b| (a.service, &a.host).cmp(&(b.service, &b.host)));
     Ok(all)
 }
 
@@ -281,7 +280,7 @@ fn choose<'a>(inventory: &'a Inventory, words: &[String]) -> Result<Vec<&'a Host
             found => hosts.push(found?),
         }
     }
-    hosts.cold_sort_by_key(|host| (&host.name, &host.id));
+    hosts.sort_by_key(|host| (&host.name, &host.id));
     hosts.dedup_by_key(|host| host.id.clone());
     match hosts.len() {
         1..=HOSTS_MAX => Ok(hosts),

@@ -2,7 +2,6 @@
 
 use crate::{Result, failed, mounts, supervisor};
 use cairn_client::cluster::{config_dir, known_clusters};
-use cairn_stdx::ColdSort;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -156,7 +155,7 @@ impl Units {
         let mut units = parse(&run(&["show", "--all", PROPERTIES], &patterns)?);
         let is_only = known_clusters(&settings_dir()) == [self.cluster.clone()];
         units.retain(|unit| (unit.is_enabled || unit.state != "inactive") && self.owns(unit).unwrap_or(is_only));
-        units.cold_sort_by(|a, b| (a.role, &a.name).cmp(&(b.role, &b.name)));
+        units.sort_by(|a, b| (a.role, &a.name).cmp(&(b.role, &b.name)));
         Ok(units)
     }
 

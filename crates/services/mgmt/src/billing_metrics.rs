@@ -3,7 +3,6 @@
 use cairn_admin::access::Scope;
 use cairn_admin::billing::{self, Ledger, UsageRequest, UsageRow};
 use cairn_objects::catalog::{Catalog, RateLimits};
-use cairn_stdx::ColdSort;
 use cairn_telemetry::prometheus::Families;
 use cairn_types::Timestamp;
 
@@ -25,7 +24,7 @@ impl BillingMetrics {
         }
         let request = UsageRequest { month: "current", by: Some("user"), tag: None, s3_users: None };
         let mut traffic = billing::report(catalog.handle(), &Scope::ALL, request).await?.rows;
-        traffic.cold_sort_by_key(|row| std::cmp::Reverse(row.read_requests + row.write_requests));
+        traffic.sort_by_key(|row| std::cmp::Reverse(row.read_requests + row.write_requests));
         traffic.truncate(USERS_MAX);
         let users = catalog.refresh().await?.users().await?;
         let limited = users.iter().filter(|user| !user.limits.is_unlimited()).take(USERS_MAX);

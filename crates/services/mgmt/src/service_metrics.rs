@@ -21,7 +21,6 @@ use cairn_bridge::replication::{self, Replication};
 use cairn_objects::admin::BucketInfo;
 use cairn_objects::catalog::Catalog;
 use cairn_objects::feeds::Backlog;
-use cairn_stdx::ColdSort;
 use cairn_telemetry::prometheus::{Families, Page};
 use std::time::Duration;
 
@@ -201,7 +200,7 @@ fn buckets(out: &mut Families, all: Option<Vec<BucketInfo>>) {
     let family = out.gauge("s3_buckets", &[], "S3 buckets. The 10,000 largest have series of their own.");
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let mut all = all.unwrap_or_default();
-    all.cold_sort_by_key(|bucket| std::cmp::Reverse(bucket.usage.bytes));
+    all.sort_by_key(|bucket| std::cmp::Reverse(bucket.usage.bytes));
     all.truncate(BUCKETS_MAX);
     let mut add = |name: &str, help: &str, value: fn(&BucketInfo) -> Option<u64>| {
         let family = out.gauge(&format!("s3_bucket_{name}"), &["bucket", "owner"], help);
@@ -232,7 +231,7 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
     let family = out.gauge("directory_quotas", &[], "Directories with a quota. The 10,000 largest have series.");
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let mut all = all.unwrap_or_default();
-    all.cold_sort_by(|one, other| (other.used_bytes, &one.path).cmp(&(one.used_bytes, &other.path)));
+    all.sort_by(|one, other| (other.used_bytes, &one.path).cmp(&(one.used_bytes, &other.path)));
     // Names that are not UTF-8 can look alike, and a repeated series would spoil the page.
     let mut seen = std::collections::BTreeSet::new();
     all.retain(|quota| seen.len() < QUOTAS_MAX && seen.insert(quota.path.clone()));
@@ -318,7 +317,7 @@ fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
     let damaged = std::collections::BTreeSet::from_iter(all.iter().filter(|it| it.damaged_ns.is_some()).map(labels_of));
     all.retain(|it| it.kind == cairn_admin::backup_jobs::Kind::Backup);
     // A renamed volume may have left its name to another, and a repeated series would spoil the page.
-    all.cold_sort_by_key(|it| it.success_ns);
+    all.sort_by_key(|it| it.success_ns);
     let all = std::collections::BTreeMap::from_iter(all.iter().map(|it| (labels_of(it), it)));
     let labels = ["target", "volume"];
     let family = out.gauge("backup_last_success_timestamp_seconds", &labels, "The moment of the last complete backup.");

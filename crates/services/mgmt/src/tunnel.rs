@@ -17,7 +17,6 @@ use cairn_bridge::{Site, mirror, replication};
 use cairn_env::Buf;
 use cairn_env_real::clock;
 use cairn_service::{Backoff, Batch, Duty, Local};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use futures::StreamExt;
 use hyper::service::Service;
@@ -202,7 +201,7 @@ impl Tunnel {
 async fn summarize(app: &App) -> ApiResult<ClusterSummary> {
     let stat = app.cache.stat().await?;
     let mut alerts = app.alerts.operations.list().await?.alerts;
-    alerts.cold_sort_by_key(|it| std::cmp::Reverse(it.alert.severity));
+    alerts.sort_by_key(|it| std::cmp::Reverse(it.alert.severity));
     let mut sides = Vec::new();
     let mut add = |volume, global_id, peer, [mode, role, state]: [&str; 3], automatic_failover| {
         let cluster = String::new();

@@ -11,7 +11,6 @@ use cairn_bridge::manager::{
 use cairn_env_real::clock::{self, monotonic};
 use cairn_listen::Tls;
 use cairn_mirror::{SILENCE, Verdict, Witness};
-use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
 use cairn_types::{Instant, Timestamp};
 use std::collections::BTreeMap;
@@ -309,9 +308,9 @@ impl Manager {
                 summary,
             });
         }
-        clusters.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        clusters.sort_by(|a, b| a.name.cmp(&b.name));
         let pair = |(global_id, mut sides): (String, Vec<PairSide>)| {
-            sides.cold_sort_by_key(|side| (side.state == "unknown", side.role != "primary"));
+            sides.sort_by_key(|side| (side.state == "unknown", side.role != "primary"));
             ManagedPair { global_id, sides }
         };
         ManagerOverview { group: state.stored.group.clone(), clusters, pairs: pairs.into_iter().map(pair).collect() }

@@ -9,7 +9,6 @@ use cairn_admin::{Error, Result};
 use cairn_macros::boxed;
 pub use cairn_records::peers::peer_name_key;
 use cairn_service::{Batch, Record, Store, Stored};
-use cairn_stdx::ColdSort;
 use cairn_types::{NameRule, Timestamp};
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::{Deserialize, Serialize};
@@ -261,7 +260,7 @@ impl Policy {
 pub fn applying<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Vec<&'a Policy> {
     let all = policies.iter().map(|info| &info.policy);
     let mut selecting = Vec::from_iter(all.filter(|policy| policy.default || policy.names(volume)));
-    selecting.cold_sort_by_key(|policy| (!policy.names_tag(volume), !policy.names(volume), policy.name.clone()));
+    selecting.sort_by_key(|policy| (!policy.names_tag(volume), !policy.names(volume), policy.name.clone()));
     selecting
 }
 

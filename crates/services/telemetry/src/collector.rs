@@ -6,7 +6,6 @@ use cairn_env_real::clock;
 use cairn_macros::boxed;
 use cairn_metrics::{Report, Source, Totals, gauge};
 use cairn_service::{Error, Handle};
-use cairn_stdx::ColdSort;
 use cairn_types::{Duration, Instant, VolumeId};
 use cairn_wire::mds::{ClusterStat, CsState, ask};
 use std::collections::BTreeMap;
@@ -235,14 +234,14 @@ impl Collector {
                 opens.extend(entry.volumes.iter().map(|volume| (session.client, entry.age_ms(now), volume)));
             }
         }
-        opens.cold_sort_by(|(.., a), (.., b)| b.window.iops().total_cmp(&a.window.iops()));
+        opens.sort_by(|(.., a), (.., b)| b.window.iops().total_cmp(&a.window.iops()));
         let mut items = BTreeMap::new();
         for (_, age_ms, volume) in &opens {
             let item = items.entry(volume.id).or_insert_with(|| Item::new(Scope::Volume, volume.id.0, ""));
             item.add(*age_ms, volume.second, volume.window);
         }
         let mut items: Vec<Item> = items.into_values().collect();
-        items.cold_sort_by(|a, b| b.window.iops().total_cmp(&a.window.iops()));
+        items.sort_by(|a, b| b.window.iops().total_cmp(&a.window.iops()));
         let totals = opens.into_iter().map(|(client, _, volume)| VolumeTotals {
             volume: volume.id,
             client,

@@ -4,7 +4,6 @@ use crate::servers::resolve_names;
 use crate::{Error, Local, Result};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::{CsId, InodeId, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::damage::{DamageRequest, LOST_RUNS_MAX, Loss, LossCause, Place};
@@ -190,7 +189,7 @@ pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
         damaged.name = paths.get(&damaged.id).unwrap_or(&damaged.name).clone();
         let own = losses.iter().filter(|loss| loss.owner.0 == damaged.id);
         let mut clones: Vec<u64> = own.flat_map(|loss| loss.clones.iter().map(|clone| clone.0)).collect();
-        clones.cold_sort();
+        clones.sort_unstable();
         clones.dedup();
         match damaged.kind {
             DamagedKind::Pack => {

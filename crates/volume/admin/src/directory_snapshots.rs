@@ -16,7 +16,6 @@ use crate::files::FileEntry;
 use crate::{Error, Local, Result, keys, quotas};
 use cairn_export::Error::Mds;
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::{InodeId, hex};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::directory_snapshots::{
@@ -140,7 +139,7 @@ pub async fn roots(local: &Local) -> Result<Vec<Root>> {
         let path = paths.current(local, info.directory, info.path.as_deref()).await?;
         roots.extend(path.map(|path| Root { path, inode: info.directory, snapshots: info.snapshots }));
     }
-    roots.cold_sort_by(|one, other| one.path.cmp(&other.path));
+    roots.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(roots)
 }
 

@@ -4,7 +4,6 @@ use crate::{Result, table};
 use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_service::duty::{DutyState, DutyStatus, PREFIX, Report};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -66,6 +65,6 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Duty>> {
             });
         }
     }
-    all.cold_sort_by(|a, b| (&a.host, &a.service, a.client, &a.name).cmp(&(&b.host, &b.service, b.client, &b.name)));
+    all.sort_by(|a, b| (&a.host, &a.service, a.client, &a.name).cmp(&(&b.host, &b.service, b.client, &b.name)));
     Ok(all)
 }

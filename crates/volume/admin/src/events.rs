@@ -5,7 +5,6 @@ pub mod names;
 use crate::Result;
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::facts::{Audit, AuditRequest, EventFact};
 use cairn_wire::mds::{ClusterEvent, Severity};
@@ -144,7 +143,7 @@ pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTre
 #[boxed]
 pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, Audit>> {
     let mut audited: Vec<ClusterEvent> = events.iter().filter(|event| is_audit(event)).cloned().collect();
-    audited.cold_sort_by_key(|event| event.number);
+    audited.sort_by_key(|event| event.number);
     let audit = |(number, fact): (u64, EventFact)| match fact {
         EventFact::Audit(audit) => Some((number, *audit)),
         _ => None,

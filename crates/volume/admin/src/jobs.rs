@@ -14,7 +14,6 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_records::maintenance::Operation;
 use cairn_service::queue::Queued;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::jobs::{JobInfo, JobRequest, JobState, MoveInfo, MoveKind};
 use serde::Serialize;
@@ -132,7 +131,7 @@ pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
     )?;
     all.extend(backups);
     all.extend(activities.into_iter().chain(derived).filter(|job| !(unfinished && job.is_final())));
-    all.cold_sort_by_key(|job| job.id);
+    all.sort_by_key(|job| job.id);
     Ok(all)
 }
 

@@ -28,7 +28,6 @@ use cairn_records::locks::Mark;
 use cairn_records::s3::LAYOUT as S3_LAYOUT;
 use cairn_service::secrets::{WRAPPING, Wrapping};
 use cairn_service::{Batch, Handle, Store, Stored};
-use cairn_stdx::ColdSort;
 use cairn_types::hex;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
@@ -79,7 +78,7 @@ pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<En
         EncryptionKey { volumes, s3, secrets, id, name, created_ns, rotated_ns, used_by, may_have_files: false }
     };
     let mut keys: Vec<_> = store.list(KEYS).await?.into_iter().map(describe).collect();
-    keys.cold_sort_by(|a, b| a.name.cmp(&b.name));
+    keys.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(keys)
 }
 

@@ -7,7 +7,6 @@ use crate::Result;
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
 use cairn_records::hosts::Renames;
-use cairn_stdx::ColdSort;
 use cairn_types::NodeId;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::network::{self, NetworkStatus, ProbeOutcome};
@@ -167,7 +166,7 @@ fn describe_fault(fault: &network::Fault, name: &dyn Fn(u32) -> String) -> Netwo
     let peers: Vec<String> = fault.peers.iter().map(|peer| name(*peer)).collect();
     if let [peer] = &peers[..] {
         hosts.push(peer.clone());
-        hosts.cold_sort();
+        hosts.sort();
     }
     let addresses: Vec<String> = fault.servers.iter().map(|(_, addr)| addr.to_string()).collect();
     let is_pair = hosts.len() == 2;

@@ -11,7 +11,6 @@ use cairn_client::{LocalClient, roster};
 use cairn_env_real::clock;
 use cairn_env_real::trust::{Fingerprint, Node, Password, Roster, key_at};
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::projects::{KeyState, LimitedHost, ProjectRequest};
 use cairn_wire::mds::services::NewEvent;
@@ -117,7 +116,7 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
         grants: BTreeMap::new(),
     });
     let mut nodes: Vec<_> = nodes.collect();
-    nodes.cold_sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
+    nodes.sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
     let password = match roster.password {
         Password::Initial => "initial",
         Password::Changed(_) | Password::Sealed(_) => "changed",

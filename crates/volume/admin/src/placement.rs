@@ -8,7 +8,6 @@ use crate::cluster::topology;
 use cairn_client::LocalClient;
 use cairn_layers::jobs::domain_of;
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::ask;
@@ -211,7 +210,7 @@ impl Layout {
             *domains.entry(domain_of(cs, domain)).or_default() += free_of(cs);
         }
         let mut free: Vec<u64> = domains.into_values().collect();
-        free.cold_sort_by_key(|bytes| std::cmp::Reverse(*bytes));
+        free.sort_by_key(|bytes| std::cmp::Reverse(*bytes));
         let copies = copies.min(free.len());
         // Each of the largest domains takes at most one copy, and the others share the rest.
         (0..copies).map(|largest| free[largest..].iter().sum::<u64>() / (copies - largest) as u64).min()

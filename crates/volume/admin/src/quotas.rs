@@ -3,7 +3,6 @@
 use crate::directories::{entries, has_errno, path_error};
 use crate::{Error, Local, Result};
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, InodeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::quotas::{QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QuotaInfo};
@@ -125,7 +124,7 @@ pub async fn list(local: &Local) -> Result<Vec<Quota>> {
         infos.extend(page);
     }
     let mut quotas: Vec<Quota> = with_paths(local, infos).await?.into_iter().map(|(_, quota)| quota).collect();
-    quotas.cold_sort_by(|one, other| one.path.cmp(&other.path));
+    quotas.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(quotas)
 }
 

@@ -7,7 +7,6 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_records::mirrors::{Keys, Pair};
 use cairn_service::table;
-use cairn_stdx::ColdSort;
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::layers::{LayerInfo, LayerState, SnapshotInfo};
@@ -158,7 +157,7 @@ pub async fn clones(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<Vec<Vo
             }
         }
     }
-    clones.cold_sort();
+    clones.sort();
     clones.dedup();
     Ok(clones)
 }

@@ -7,7 +7,6 @@ use crate::placement::{Layout, Placement};
 use crate::{Local, Result, cluster, trash, volumes};
 use cairn_layers::admin::Held;
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::{Duration, InodeId, VolumeId, format_size};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::LayerInfo;
@@ -113,7 +112,7 @@ impl SpaceReport {
     /// The kinds that hold any space, the largest first, as in `volumes 1.2 TiB, snapshots 300 GiB`.
     pub fn summary(&self) -> String {
         let mut kinds: Vec<&SpaceHolder> = self.kinds.iter().filter(|holder| holder.raw_bytes > 0).collect();
-        kinds.cold_sort_by_key(|holder| Reverse(holder.raw_bytes));
+        kinds.sort_by_key(|holder| Reverse(holder.raw_bytes));
         let parts: Vec<String> =
             kinds.iter().map(|holder| format!("{} {}", holder.kind.name(), format_size(holder.raw_bytes))).collect();
         parts.join(", ") + if self.is_estimate { " (estimated)" } else { "" }
@@ -149,7 +148,7 @@ pub async fn repair_warning(client: &cairn_client::LocalClient) -> Result<Option
 pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
     let stat = cluster::stat(&local.client).await?;
     let mut all = local.cluster.volumes().await?;
-    all.cold_sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
+    all.sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
     let existing = all.iter().map(|info| info.volume).collect::<BTreeSet<_>>();
     let claimed = RefCell::new(BTreeSet::new());
     // The layers of a deleted origin count for one of its clones.
@@ -198,7 +197,7 @@ fn sum_up(all: &[VolumeInfo], counted: BTreeMap<VolumeId, Held>, used: u64) -> S
     let kinds = [SpaceKind::Volumes, SpaceKind::Snapshots, SpaceKind::Trash, SpaceKind::Files, SpaceKind::Buckets];
     let kinds = kinds.map(|kind| SpaceHolder { kind, volume: None, raw_bytes: sum(kind) }).into();
     largest.retain(|holder| holder.raw_bytes > 0 && holder.kind != SpaceKind::Buckets);
-    largest.cold_sort_by_key(|holder| Reverse(holder.raw_bytes));
+    largest.sort_by_key(|holder| Reverse(holder.raw_bytes));
     largest.truncate(LARGEST_MAX);
     SpaceReport {
         capacity_bytes: 0,

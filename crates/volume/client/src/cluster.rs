@@ -13,7 +13,6 @@
 //!
 //! The environment variable `CAIRN_CONFIG_DIR` replaces `/etc/cairn`.
 
-use cairn_stdx::ColdSort;
 use cairn_types::HostId;
 use cairn_types::text;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
@@ -97,7 +96,7 @@ pub fn known_clusters(root: &Path) -> Vec<String> {
     let has = |path: PathBuf| path.try_exists().unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied);
     let known = clusters.filter(|files| has(files.key_path()) || has(files.bs_list_path()));
     let mut names: Vec<String> = known.map(|files| files.name).collect();
-    names.cold_sort();
+    names.sort();
     names
 }
 

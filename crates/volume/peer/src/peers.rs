@@ -8,7 +8,6 @@ use crate::site::{Site, unavailable};
 pub use cairn_records::peers::{PEERS, Peer, peer_key};
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, Store};
-use cairn_stdx::ColdSort;
 use serde::{Deserialize, Serialize};
 
 pub const IDENTITY: &str = "bridge/identity";
@@ -75,7 +74,7 @@ impl Introduction {
 
 pub async fn all(store: &Store) -> Result<Vec<Peer>> {
     let mut peers: Vec<Peer> = store.list(PEERS).await?.into_iter().map(|stored| stored.value).collect();
-    peers.cold_sort_by(|a, b| a.name.cmp(&b.name));
+    peers.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(peers)
 }
 

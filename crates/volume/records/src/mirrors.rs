@@ -7,7 +7,6 @@ use cairn_macros::boxed;
 use cairn_mirror::{Log, Side};
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::volume_keys::{mirror_key, unlock_key};
 use serde::{Deserialize, Serialize};
@@ -272,7 +271,7 @@ impl Pair {
         let stored = store.list::<Self>(PAIRS).await?;
         let mut all: Vec<Self> =
             stored.into_iter().map(|stored| Self { revision: stored.revision, ..stored.value }).collect();
-        all.cold_sort_by_key(|pair| pair.volume);
+        all.sort_by_key(|pair| pair.volume);
         Ok(all)
     }
 

@@ -3,7 +3,6 @@
 use crate::duty::Failure;
 use crate::{Duty, Error};
 use cairn_env_real::{clock, runtime};
-use cairn_stdx::ColdSort;
 use cairn_types::{Instant, Timestamp};
 use cairn_wire::process::Now;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -31,7 +30,7 @@ impl Scheduler {
     /// The entries that start now, the longest waiting first. Each counts as running until [`Scheduler::end`].
     pub fn start_due<'a, T: Entry>(&mut self, entries: &'a [T], now: Now) -> Vec<&'a T> {
         let mut due = Vec::from_iter(entries.iter().filter(|entry| entry.is_due(now.wall())));
-        due.cold_sort_by_key(|entry| entry.waits_since_ns());
+        due.sort_by_key(|entry| entry.waits_since_ns());
         let mut room = self.runs_max.saturating_sub(self.running.values().filter(|is_limited| **is_limited).count());
         due.retain(|entry| {
             let name = entry.name();

@@ -7,7 +7,6 @@ use cairn_admin::directories::{self, NewDirectory};
 use cairn_admin::{Local, directory_snapshots};
 use cairn_backup::metadata::StatePages;
 use cairn_command::context::Context;
-use cairn_stdx::ColdSort;
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsRequest};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -138,7 +137,7 @@ fn median_pair(rates: &[Vec<f64>], phase: usize) -> (f64, f64) {
 }
 
 fn median_by_ratio(mut pairs: Vec<(f64, f64)>) -> (f64, f64) {
-    pairs.cold_sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+    pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
     pairs[pairs.len() / 2]
 }
 

@@ -10,7 +10,6 @@ use cairn_hardware::facts::{Facts, Role, Storage};
 use cairn_hardware::preflight::{self, CLUSTER_CHECKS, DISK_CHECKS, Finding, Level, Policy};
 use cairn_hardware::survey::Survey;
 use cairn_hosts::report::{self, Report as Bundle};
-use cairn_stdx::ColdSort;
 use clap::Args;
 use serde_json::json;
 use std::fs::File;
@@ -78,7 +77,7 @@ pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
         None if is_cluster => inspect_cluster(context, false, args.timeout)?,
         None => inspect_paths(&args.paths)?,
     };
-    found.cold_sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    found.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let checks = DISK_CHECKS.into_iter().chain(CLUSTER_CHECKS.into_iter().filter(|_| is_cluster));
     let passed: Vec<&str> = checks.filter(|check| is_complete && found.iter().all(|it| it.check != *check)).collect();
     let limit = if args.strict { Level::Warning } else { Level::Error };

@@ -14,7 +14,6 @@ use cairn_admin::projects::{self, Right};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
 use cairn_command::facts::{Destroys, Facts};
-use cairn_stdx::ColdSort;
 use cairn_types::{HostId, Timestamp};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
@@ -230,7 +229,7 @@ pub(super) fn follow(name: &str, key: ClusterKey, known: impl Fn() -> Vec<Socket
     let host = cluster::host_id().unwrap_or(HostId([0; 16]));
     let config = move || {
         let mut mds = [known(), cluster_files.all_servers().unwrap_or_default()].concat();
-        mds.cold_sort();
+        mds.sort();
         mds.dedup();
         ClientConfig {
             cluster_name: cluster_files.name().to_owned(),

@@ -23,7 +23,6 @@ use cairn_mds::{
 };
 use cairn_meta::recover::{Options, Report as Findings, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
-use cairn_stdx::ColdSort;
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
@@ -260,7 +259,7 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
     if known.is_empty() {
         eprintln!("warning: no metadata server of the cluster is known on this host; make sure that none is running");
     }
-    known.cold_sort();
+    known.sort();
     known.dedup();
     Ok(known.into_iter().find(|addr| cairn_env_real::networks::connect_blocking(addr, PROBE_LIMIT).is_ok()))
 }

@@ -18,7 +18,6 @@ use cairn_command::facts::{Destroys, Facts, Mark, Stdout};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::layers::SnapshotInfo;
 use clap::Subcommand;
 use serde_json::json;
@@ -234,7 +233,7 @@ fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {
         snapshots.iter().try_for_each(|snapshot| protected.check(snapshot))?;
         Ok(snapshots)
     })?;
-    snapshots.cold_sort_by_key(|snapshot| snapshot.layer);
+    snapshots.sort_by_key(|snapshot| snapshot.layer);
     snapshots.dedup_by_key(|snapshot| snapshot.layer);
     confirm::on_terminal(yes, &format!("this deletes {}", names.join(", ")))?;
     context.with_cluster(async |client, cluster| {

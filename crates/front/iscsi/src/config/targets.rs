@@ -10,7 +10,6 @@ use cairn_macros::boxed;
 use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
-use cairn_stdx::ColdSort;
 use cairn_types::Level;
 use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
@@ -235,7 +234,7 @@ impl Configuration {
             sector_size: new.sector_size.unwrap_or_default(),
             read_only: new.read_only,
         });
-        luns.cold_sort_by_key(|entry| entry.lun);
+        luns.sort_by_key(|entry| entry.lun);
         Ok(lun)
     }
 }

@@ -1,6 +1,6 @@
 //! The utilization of this server (the smoothed share of time with client requests in flight), and its hottest chunks.
 
-use cairn_stdx::{ColdSort, FixedMap};
+use cairn_stdx::FixedMap;
 use cairn_types::{ChunkId, Duration, Instant};
 
 /// The length of one sample.
@@ -96,7 +96,7 @@ impl HotChunks {
         }
         let share = |count: u32| (u64::from(average) * u64::from(count) / u64::from(total.max(1))) as u16;
         let mut chunks: Vec<(ChunkId, u16)> = counts.into_iter().map(|(chunk, count)| (chunk, share(count))).collect();
-        chunks.cold_sort_by_key(|(chunk, share)| (std::cmp::Reverse(*share), *chunk));
+        chunks.sort_by_key(|(chunk, share)| (std::cmp::Reverse(*share), *chunk));
         chunks.truncate(REPORTED_MAX);
         chunks
     }

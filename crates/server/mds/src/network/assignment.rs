@@ -6,7 +6,6 @@
 
 use super::directory::{Directory, HostKey};
 use super::matrix::{Matrix, Reporter, WITNESSES_MAX, earlier};
-use cairn_stdx::ColdSort;
 use cairn_types::{CsId, Duration, Instant, NodeId};
 use cairn_wire::mds::network::{Assignment, PROBES_MAX};
 use std::net::SocketAddr;
@@ -122,7 +121,7 @@ impl Planner<'_> {
     /// Those that have waited longest come first, in case not all fit.
     fn add_followed_up(&self, targets: &mut Targets, reporter: &Reporter, servers: &[NodeId]) {
         let mut servers = servers.to_vec();
-        servers.cold_sort_by_key(|server| reporter.paths.get(server).map(|path| path.assigned));
+        servers.sort_by_key(|server| reporter.paths.get(server).map(|path| path.assigned));
         for server in servers {
             let is_confirmed = reporter.paths.get(&server).is_some_and(|path| path.is_confirmed());
             self.add(targets, server, if is_confirmed { ROUTINE_PERIOD } else { SUSPECT_PERIOD });

@@ -2,7 +2,6 @@
 
 use super::directory::{Directory, HostKey};
 use super::matrix::{Matrix, Path, earlier};
-use cairn_stdx::ColdSort;
 use cairn_types::{CsId, Duration, HostId, Instant, NodeId};
 use cairn_wire::mds::network::ProbeOutcome;
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,7 +123,7 @@ fn by_failing_peers(failures: &[Failure]) -> Vec<HostKey> {
         peers.entry(path.to).or_default().insert(path.from);
     }
     let mut hosts: Vec<HostKey> = peers.keys().copied().filter(|host| peers[host].len() > 1).collect();
-    hosts.cold_sort_by_key(|host| std::cmp::Reverse(peers[host].len()));
+    hosts.sort_by_key(|host| std::cmp::Reverse(peers[host].len()));
     hosts
 }
 

@@ -3,7 +3,6 @@
 use super::directory::HostKey;
 use crate::network::Network;
 use cairn_meta::Meta;
-use cairn_stdx::ColdSort;
 use cairn_types::{Instant, NodeId};
 use cairn_wire::mds::network::{Fault, Host, NetworkStatus, Path, ProbeOutcome, Stall};
 use std::cmp::Reverse;
@@ -19,7 +18,7 @@ type Positions = BTreeMap<HostKey, u32>;
 impl Network {
     pub(super) fn network_status(&self, meta: &Meta, now: Instant) -> NetworkStatus {
         let mut hosts: Vec<(HostKey, Host)> = self.known_hosts(meta, now).into_iter().collect();
-        hosts.cold_sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
+        hosts.sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
         let positions: Positions = hosts.iter().map(|(key, _)| *key).zip(0..).collect();
         let mut paths = self.host_paths(now, &positions);
         let is_truncated = paths.len() > PATHS_MAX;
@@ -65,7 +64,7 @@ impl Network {
             }
         }
         let mut paths: Vec<Path> = latest.into_values().collect();
-        paths.cold_sort_by_key(|path| path.outcome == ProbeOutcome::Passed);
+        paths.sort_by_key(|path| path.outcome == ProbeOutcome::Passed);
         paths
     }
 
@@ -85,7 +84,7 @@ impl Network {
 
     fn stalls(&self, meta: &Meta, now: Instant, positions: &Positions) -> Vec<Stall> {
         let mut waiting: Vec<_> = self.matrix.stalls(now).collect();
-        waiting.cold_sort_by_key(|(_, request)| Reverse(request.seconds));
+        waiting.sort_by_key(|(_, request)| Reverse(request.seconds));
         let stalls = waiting.into_iter().take(STALLS_MAX).filter_map(|(client, request)| {
             Some(Stall {
                 host: *positions.get(&self.host_of(meta, NodeId::Client(client))?)?,

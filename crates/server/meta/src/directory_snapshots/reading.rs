@@ -15,7 +15,6 @@ use crate::storage::record::{Dentry, Inode};
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use crate::volume::used;
-use cairn_stdx::ColdSort;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     Changed, DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, ENTRIES_MAX,
@@ -142,7 +141,7 @@ pub(super) fn entries(
     let next = end.map(|hash| (hash << 8) - 1);
     let is_in_page = |entry: &DirEntry| entry.cookie > cookie && next.is_none_or(|next| entry.cookie <= next);
     let mut entries: Vec<DirEntry> = rows.into_iter().filter_map(entry).filter(is_in_page).collect();
-    entries.cold_sort_by_key(|entry| entry.cookie);
+    entries.sort_by_key(|entry| entry.cookie);
     (entries, next)
 }
 

@@ -7,7 +7,6 @@ use crate::since;
 use crate::storage::keys;
 use crate::storage::versioned::Layer;
 use crate::tx::Tx;
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::{CHAIN_DEPTH_LONG, LongChain};
 
@@ -60,7 +59,7 @@ pub(super) fn list(tx: &Tx) -> Vec<LongChain> {
             break;
         }
     }
-    chains.cold_sort_by_key(|chain| std::cmp::Reverse(chain.depth));
+    chains.sort_by_key(|chain| std::cmp::Reverse(chain.depth));
     chains.truncate(LISTED_MAX);
     chains
 }

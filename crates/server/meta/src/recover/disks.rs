@@ -5,7 +5,6 @@
 use super::{Listing, NO_STORE, Problem, RecoverError, Recovery};
 use crate::nodes::removal;
 use crate::volume::chunks;
-use cairn_stdx::ColdSort;
 use cairn_types::CsId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +31,7 @@ impl Recovery<'_> {
         }
         let mut left_out = BTreeSet::new();
         for (cs, mut stores) in disks {
-            stores.cold_sort();
+            stores.sort();
             let (last, at) = stores.pop().expect("each server is there for a store");
             if let Some((_, other)) = stores.last().filter(|(disk, _)| *disk == last) {
                 let [one, other] = [*other, at].map(|at| listings[at].repository.clone());

@@ -11,7 +11,6 @@ use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::volume::details;
-use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, LayerId, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::InodeKind;
@@ -41,7 +40,7 @@ pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerH
         has_size && volume.0 > 1 && layer.0.max(volume.0) < 1 << 62 && parent.is_none_or(|parent| parent < layer)
     };
     let mut found: Vec<&FoundHeader> = found.iter().filter(is_plausible).collect();
-    found.cold_sort_by_key(|found| found.version);
+    found.sort_by_key(|found| found.version);
     found.into_iter().filter_map(|found| Some((found.data, found.header.clone()?))).collect()
 }
 
@@ -239,7 +238,7 @@ impl Recovery<'_> {
         let merged: BTreeSet<VolumeId> =
             self.headers.values().filter_map(|header| Some(header.merged_from?.0)).collect();
         let mut claims: Vec<_> = self.headers.iter().collect();
-        claims.cold_sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
+        claims.sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
             Some(false) => (3, None, !data.0),
             _ if merged.contains(*data) => (2, None, data.0),
             Some(true) => (0, None, !data.0),

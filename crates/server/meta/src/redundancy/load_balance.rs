@@ -14,7 +14,6 @@ use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::record::{Balance, ChunkState, Inode, Standing};
 use crate::volume::chunks;
-use cairn_stdx::ColdSort;
 use cairn_types::{ChunkId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
@@ -60,7 +59,7 @@ impl RedundancyHandler<'_> {
             **cs != source && server.tier == tier && server.standing() == Standing::Good && is_idle(server.busy)
         });
         let mut idle: Vec<(u64, CsId)> = others.map(|(cs, server)| (u64::from(server.busy), *cs)).collect();
-        idle.cold_sort();
+        idle.sort();
         // Space stays balanced, too: what moved for load must not move back for space.
         let slack = rebalance::balance_slack(self.tx);
         let Some(target) = rebalance::choose_target(

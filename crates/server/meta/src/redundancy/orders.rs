@@ -14,7 +14,6 @@ use crate::storage::keys;
 use crate::storage::record::{Chunk, Inode, Order, OrderKindRecord};
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_stdx::ColdSort;
 use cairn_types::{ChunkId, CsId, InodeId};
 use cairn_wire::mds::CsOrder;
 use std::cell::Cell;
@@ -101,7 +100,7 @@ pub(crate) fn load_orders(tx: &mut Tx, upkeep: &mut Upkeep) {
 pub(crate) fn orders_for(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, max: usize) -> Vec<CsOrder> {
     // All rebuild orders are read, since a server has few at a time.
     let mut orders: Vec<CsOrder> = urgent_orders(tx, fleet, upkeep, cs, Urgent::Rebuild).collect();
-    orders.cold_sort_by_key(|order| match order {
+    orders.sort_by_key(|order| match order {
         CsOrder::Rebuild { priority, .. } => *priority,
         _ => u8::MAX,
     });
@@ -171,7 +170,7 @@ fn rebuild_order(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, order: Order
         .filter_map(|cs| Some((cs, fleet.servers.get(&cs)?)))
         .filter(|(_, server)| server.standing().answers())
         .collect();
-    sources.cold_sort_by_key(|(cs, server)| {
+    sources.sort_by_key(|(cs, server)| {
         let place = &server.location;
         let near = [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
         let is_doubtful = (damaged::is_marked(upkeep, chunk, *cs), fleet.reach.has(*cs));

@@ -18,7 +18,6 @@ use crate::storage::record::{Balance, Chunk, ChunkState, Inode, Policy, Server, 
 use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_stdx::ColdSort;
 use cairn_types::{CsId, Duration, InodeId, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::{REBALANCE_GAP as GAP, REBALANCE_MOVES as MOVES};
 use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
@@ -147,7 +146,7 @@ impl RedundancyHandler<'_> {
         for spread in spreads(self.fleet).into_iter().filter(|spread| spread.gap() > limit) {
             let in_tier = filled_servers(self.fleet).filter(|(_, _, tier)| *tier == spread.tier);
             let mut by_fill: Vec<(u64, CsId)> = in_tier.map(|(fill, cs, _)| (fill, cs)).collect();
-            by_fill.cold_sort();
+            by_fill.sort();
             let full = by_fill.iter().rev().take_while(|(fill, _)| fill - spread.emptiest.0 > limit);
             for &(source_fill, source) in full {
                 if copies_left == 0 {

@@ -17,7 +17,6 @@ use crate::storage::versioned::{DataRole, VolumeExtras};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
 use crate::volume::{details, leases};
-use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, Timestamp, VolumeId, parse_size};
 use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
@@ -316,7 +315,7 @@ impl VolumeHandler<'_> {
 pub(crate) fn attributes_get(tx: &Tx, inode: InodeId) -> Answer {
     let record = tx.inode(inode)?;
     let mut pairs = [record.policy.pairs(), namespace::storage::storage_pairs(tx, inode, &record)].concat();
-    pairs.cold_sort();
+    pairs.sort();
     Ok(MdsReply::Pairs(pairs))
 }
 

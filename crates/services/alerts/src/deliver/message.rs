@@ -1,7 +1,6 @@
 //! The text of a message, in the form of each kind of channel. Names from users stay text in all of them.
 
 use crate::{Alert, Severity, utc};
-use cairn_stdx::ColdSort;
 use cairn_types::text::escape;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -24,7 +23,7 @@ pub(crate) struct Message {
 impl Message {
     pub fn new(cluster: &str, channel: &str, mut alerts: Vec<Alert>) -> Self {
         assert!(!alerts.is_empty(), "a message has an alert");
-        alerts.cold_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        alerts.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
         Self { cluster: cluster.to_owned(), channel: channel.to_owned(), alerts }
     }
 

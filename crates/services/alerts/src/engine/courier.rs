@@ -19,7 +19,6 @@ use crate::records::{self, DELIVERY, Deferred, Delivery, deferred_prefix, notifi
 use crate::{Alert, Severity};
 use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Stored};
-use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,7 +205,7 @@ fn news(situation: &Situation, notified: &BTreeMap<String, Alert>, min_severity:
     let audible = situation.values().filter(|(_, is_silenced)| !is_silenced).map(|(alert, _)| alert);
     let ended = notified.values().filter(|alert| !situation.contains_key(&alert.id));
     let mut all: Vec<Alert> = audible.filter(is_news).cloned().collect();
-    all.cold_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+    all.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
     all.extend(ended.map(|alert| records::resolved(alert, now)));
     all.truncate(ALERTS_MAX);
     all

@@ -15,7 +15,6 @@ use crate::{Alert, Alerts, Error, Finding, Rule, Severity, Subject, View};
 use cairn_admin::space;
 use cairn_macros::boxed;
 use cairn_service::Local;
-use cairn_stdx::ColdSort;
 use cairn_types::text::escape;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -45,7 +44,7 @@ pub struct Explanation {
 impl Explanation {
     fn new(subject: impl ToString, summary: impl Into<String>, mut findings: Vec<Finding>) -> Self {
         let mut summary = summary.into();
-        findings.cold_sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         if findings.len() > FINDINGS_MAX {
             summary += &format!(" The first {FINDINGS_MAX} of {} findings follow.", findings.len());
             findings.truncate(FINDINGS_MAX);

@@ -5,7 +5,6 @@ use super::protection::raise;
 use crate::Severity::Warning;
 use crate::{Finding, View};
 use cairn_bridge::mirror::Mirror;
-use cairn_stdx::ColdSort;
 
 /// Most groups for which a command is named.
 const REMEDIES_MAX: usize = 5;
@@ -41,7 +40,7 @@ pub(super) fn degraded(view: &View) -> Vec<Condition> {
         view.protection.mirrors.iter().filter(|it| matches!(it.state, "disconnected" | "blocked" | "stalled"));
     // One command serves a whole group, and its disk that is furthest behind decides which.
     let mut groups: Vec<&Mirror> = degraded.clone().collect();
-    groups.cold_sort_by_key(|it| (&it.group, &it.peer, remedy(it).is_none(), it.is_in_sync));
+    groups.sort_by_key(|it| (&it.group, &it.peer, remedy(it).is_none(), it.is_in_sync));
     groups.dedup_by(|a, b| a.group.is_some() && (&a.group, &a.peer) == (&b.group, &b.peer));
     raise(degraded.map(describe).collect(), "volume", "Synchronous replication is interrupted for", |list| {
         let effect = "New writes are in one cluster only. They wait if the mirror is blocked, or stalled because its \

@@ -24,7 +24,6 @@ mod upkeep;
 use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
 use crate::{Alert, Finding, Severity, Subject, View};
 use cairn_ha::model::Stage;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::CsInfo;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -161,7 +160,7 @@ pub fn evaluate(view: &View) -> Vec<Condition> {
         all.extend(found.into_iter().map(complete));
     }
     all.retain(|condition| !network::is_symptom(view, condition));
-    all.cold_sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
+    all.sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
     all
 }
 

@@ -6,7 +6,6 @@ use crate::objects::{Class, Objects};
 use crate::storage::REQUESTS_MAX;
 use crate::tree::Uploader;
 use crate::{Error, Result};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
@@ -163,7 +162,7 @@ impl<'a> Catalogue<'a> {
         let mut all: Vec<Found> = keys.iter().map(|key| Ok(self.changes.get(key).cloned().flatten())).collect();
         let mut order = Vec::from_iter((0..keys.len()).filter(|index| !self.changes.contains_key(&keys[*index])));
         let Some(root) = self.root.filter(|_| !order.is_empty()) else { return Ok(all) };
-        order.cold_sort_by_key(|index| &keys[*index]);
+        order.sort_by_key(|index| &keys[*index]);
         let sorted = Vec::from_iter(order.iter().map(|index| &keys[*index][..]));
         for (index, found) in order.into_iter().zip(self.search(Branch::root(root), &sorted).await?) {
             all[index] = found;
@@ -287,7 +286,7 @@ impl<'a> Catalogue<'a> {
         let is_kept = |row: &RowRef<'_>| changes.binary_search_by(|(key, _)| key[..].cmp(row.key)).is_err();
         let mut rows = Vec::from_iter(page.into_iter().flat_map(|page| page.rows()).filter(is_kept));
         rows.extend(changes.iter().filter_map(|(key, value)| Some(value.as_ref()?.with_key(key))));
-        rows.cold_sort_by_key(|row| row.key);
+        rows.sort_by_key(|row| row.key);
         Ok((0, self.write(uploader, 0, &rows).await?))
     }
 

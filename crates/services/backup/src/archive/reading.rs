@@ -9,7 +9,6 @@ use crate::format::{Content, Reference, Root, Value};
 use crate::objects::Objects;
 use crate::storage::REQUESTS_MAX;
 use crate::{Error, Result};
-use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -248,7 +247,7 @@ impl<'a> Reading<'a> {
         let mut batch = 0;
         let mut digest = 0;
         while let Some(mut items) = batches.next(self).await? {
-            items.cold_sort_by_key(order_of);
+            items.sort_by_key(order_of);
             batch += 1;
             digest = items.iter().fold(digest, digest_of);
             let at = self.position();

@@ -7,7 +7,6 @@ use crate::storage::{Depth, Storage};
 use crate::{Error, Result};
 use cairn_export::keys::MasterKey;
 use cairn_policy::{stamp, time_of};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -49,7 +48,7 @@ impl fmt::Display for ConfigurationId {
 pub(crate) async fn ids(storage: &Storage) -> Result<Vec<ConfigurationId>> {
     let names = storage.list(DIRECTORY.to_owned(), Depth::All).await?;
     let mut ids = Vec::from_iter(names.iter().filter_map(|name| ConfigurationId::parse(name)));
-    ids.cold_sort();
+    ids.sort();
     Ok(ids)
 }
 

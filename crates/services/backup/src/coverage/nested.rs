@@ -5,7 +5,6 @@ use crate::requests::is_below;
 use cairn_admin::directory_snapshots::DirectorySnapshot;
 use cairn_admin::{Local, Result};
 use cairn_export::Error::Mds;
-use cairn_stdx::ColdSort;
 use cairn_types::InodeId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::directory_snapshots::{self as wire, SnapshotId};
@@ -74,7 +73,7 @@ pub(super) async fn newest_with(
     inode: u64,
 ) -> Result<Option<u64>> {
     let mut snapshots = Vec::from_iter(snapshots);
-    snapshots.cold_sort_by_key(|snapshot| snapshot.created_ns);
+    snapshots.sort_by_key(|snapshot| snapshot.created_ns);
     for snapshot in snapshots.into_iter().rev() {
         if snapshot.inode == inode || has_directory(local, SnapshotId(snapshot.id), inode).await? {
             return Ok(Some(snapshot.created_ns));

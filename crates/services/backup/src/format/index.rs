@@ -1,7 +1,6 @@
 //! The index of a backup: a root that names pages, and pages that name the objects with the blocks of each segment.
 
 use super::{Blocks, PAGE_SPAN, SEGMENT_SIZE};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -85,7 +84,7 @@ impl Change {
             is_kept
         });
         if parts.len() >= PARTS_MAX && !send.is_empty() {
-            parts.cold_sort_by_key(|part| std::cmp::Reverse(part.live.count()));
+            parts.sort_by_key(|part| std::cmp::Reverse(part.live.count()));
             send = parts.drain(PARTS_MAX - 1..).fold(send, |send, part| send.union(part.live));
         }
         send

@@ -18,7 +18,6 @@ use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::placement::Placement;
 use cairn_admin::{Error, Local, Result, keys};
-use cairn_stdx::ColdSort;
 use cairn_types::InodeId;
 use cairn_wire::mds::InodeKind;
 use std::time::Duration;
@@ -73,7 +72,7 @@ impl<'a> RestorePlan<'a> {
     pub async fn submit(mut self, mut chosen: Vec<Manifest>) -> Result<Restoring> {
         // A directory comes before those below it.
         let depth = |backup: &Manifest| backup.name.trim_end_matches('/').matches('/').count().max(1);
-        chosen.cold_sort_by_key(|backup| if backup.name == ROOT { 0 } else { depth(backup) });
+        chosen.sort_by_key(|backup| if backup.name == ROOT { 0 } else { depth(backup) });
         for backup in chosen.iter().filter(|it| self.request.all && it.id.series.kind == SourceKind::Directory) {
             self.chosen_directories.push((self.request.destination(backup)?, backup.clone()));
         }

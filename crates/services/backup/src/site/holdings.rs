@@ -6,7 +6,6 @@ use crate::format::{SHOWN_DIGITS, Series, SourceKind};
 use crate::receipts;
 use crate::requests::is_below;
 use cairn_admin::{Local, Result, directories, volumes};
-use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
 
 /// By its kind and its former id, the present id of each thing that was restored from the lost site.
@@ -34,7 +33,7 @@ impl Holdings {
             if series.kind.is_volume() {
                 results.retain(|id| names.contains_key(id));
                 // The others are copies that were restored beside it.
-                results.cold_sort_by_key(|id| *names[id] != holding.name);
+                results.sort_by_key(|id| *names[id] != holding.name);
             }
             restored.extend(results.first().map(|id| ((series.kind, holding.id), *id)));
         }

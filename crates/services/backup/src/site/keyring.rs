@@ -7,7 +7,6 @@ use crate::storage::Storage;
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
 use cairn_admin::{Error, Local, Result};
 use cairn_export::keys::{KEYS, MasterKey};
-use cairn_stdx::ColdSort;
 
 pub(super) struct Keyring {
     secrets: Vec<(SecretSource, Vec<u8>)>,
@@ -49,7 +48,7 @@ impl Keyring {
             let stored: WrappedKey = typed(record)?;
             let mut all = self.wrappings(storage, id).await?;
             all.push(stored.clone());
-            all.cold_sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
+            all.sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
             let key = all.iter().find(|key| self.open(key).is_some()).unwrap_or(&all[0]);
             let source = self.open(key).map(|(source, _)| source.clone());
             self.keys.push((WrappedKey { name: stored.name, ..key.clone() }, source));

@@ -16,7 +16,6 @@ use crate::{Error, Result, checks, health, keys, newest, objects};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, PROGRESS, Progress};
 use cairn_policy::{Retention, stamp, time_of};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
@@ -47,7 +46,7 @@ pub(crate) async fn expired(
     let all = repository.read(ids).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
-    own.cold_sort_by_key(|backup| backup.id.time_ns);
+    own.sort_by_key(|backup| backup.id.time_ns);
     let expired = outside_retention(&own, damaged, keep, time_zone).into_iter();
     Ok(expired.filter(|id| !protected.contains(id)).collect())
 }

@@ -18,7 +18,6 @@ use cairn_admin::{Error, Result};
 use cairn_peer::net::share::LinkSettings;
 use cairn_policy::{Hold, hold_key};
 use cairn_service::Batch;
-use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use futures::StreamExt;
@@ -209,7 +208,7 @@ impl<'a> Round<'a> {
                 let copies = of(&|name| cairn_policy::owns(&policy.name, name));
                 expired.extend(policy.keep.expired(policy.time_zone.as_deref(), copies, |it| it.created_ns));
             }
-            expired.cold_sort_by_key(|label| label.created_ns);
+            expired.sort_by_key(|label| label.created_ns);
             let expired = clock.deletable("the retention of recovery points", expired);
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;

@@ -9,7 +9,6 @@ use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env_real::runtime::timeout;
 use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,7 +125,7 @@ impl ProtectedGroup {
         self.lag_seconds = disks.iter().try_fold(0, |lag: u64, it| Some(lag.max(it.lag_seconds?)));
         self.target_seconds = disks.iter().filter_map(|it| Some(it.schedule?.every_seconds)).max().unwrap_or(0);
         self.unprotected.retain(|name| disks.iter().all(|it| it.volume != *name));
-        self.unprotected.cold_sort();
+        self.unprotected.sort();
         self.unprotected.dedup();
         self
     }
@@ -201,7 +200,7 @@ pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
             Err(error) => details.notes.push(format!("the points and tests of cluster {peer} are not shown: {error}")),
         }
     }
-    details.points.cold_sort_by_key(|it| std::cmp::Reverse(it.point_ns));
+    details.points.sort_by_key(|it| std::cmp::Reverse(it.point_ns));
     Ok(details)
 }
 

@@ -9,7 +9,6 @@ use cairn_env_real::clock::wall;
 use cairn_macros::boxed;
 use cairn_policy::Retention;
 use cairn_service::{Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -315,7 +314,7 @@ pub async fn list(store: &Store) -> Result<Vec<Replication>> {
         let error = (replica.is_recovered && replication.state != "stopped").then(|| tracked::RECOVERED.to_owned());
         all.push(Replication { error, ..replication });
     }
-    all.cold_sort_by(|a, b| (&a.volume, &a.peer).cmp(&(&b.volume, &b.peer)));
+    all.sort_by(|a, b| (&a.volume, &a.peer).cmp(&(&b.volume, &b.peer)));
     Ok(all)
 }
 

@@ -6,7 +6,6 @@ use crate::error::if_found;
 use crate::proto::{ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, SnapshotEntry};
 use crate::{Error, Result, names};
 use cairn_admin::{directories, directory_snapshots, locks, trash, volumes};
-use cairn_stdx::ColdSort;
 use cairn_types::{GlobalId, Timestamp};
 use std::collections::BTreeMap;
 use tonic::Code;
@@ -88,7 +87,7 @@ fn page(mut all: Vec<Snapshot>, request: &ListSnapshotsRequest) -> Result<(Vec<S
             && fits(&request.snapshot_id, &it.snapshot_id)
             && fits(&request.source_volume_id, &it.source_volume_id)
     });
-    all.cold_sort_by(|one, other| one.snapshot_id.cmp(&other.snapshot_id));
+    all.sort_by(|one, other| one.snapshot_id.cmp(&other.snapshot_id));
     if limit == 0 || all.len() <= limit {
         return Ok((all, String::new()));
     }

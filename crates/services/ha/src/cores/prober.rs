@@ -10,7 +10,6 @@ use super::{Order, Progress, Report, Want};
 use crate::error::HostError;
 use crate::model::{Facts, Kind, Resource, Snapshot, Stray};
 use crate::{Millis, planted};
-use cairn_stdx::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 
 const PERIOD_MS: u64 = 30_000;
@@ -220,7 +219,7 @@ impl Prober {
                 }
             }
         }
-        due.cold_sort_by_key(|(rank, ..)| *rank);
+        due.sort_by_key(|(rank, ..)| *rank);
         let room = PENDING_MAX.saturating_sub(self.watches.values().filter(|it| it.pending.is_some()).count());
         let mut probes = Vec::new();
         for ((is_routine, ..), resource, remedy, is_allowed) in due.into_iter().take(room) {
@@ -270,7 +269,7 @@ impl Prober {
     /// If there are too many, those that hold back a start are kept.
     pub fn strays(&self) -> BTreeMap<String, Stray> {
         let mut all: Vec<_> = self.watches.values().filter_map(|it| Some((&it.resource, it.stray()?))).collect();
-        all.cold_sort_by_key(|(resource, stray)| !(stray.runs && resource.kind.is_exclusive()));
+        all.sort_by_key(|(resource, stray)| !(stray.runs && resource.kind.is_exclusive()));
         all.into_iter().take(STRAYS_MAX).map(|(resource, stray)| (resource.name.clone(), stray)).collect()
     }
 }

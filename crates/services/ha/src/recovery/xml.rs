@@ -1,6 +1,5 @@
 //! The elements of an XML document with their places in its text, so that an edit leaves the rest as it is.
 
-use cairn_stdx::ColdSort;
 use quick_xml::events::{BytesStart, Event};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -80,7 +79,7 @@ impl Element {
 
 /// Replaces elements of which none contains another.
 pub fn replace(text: &str, mut edits: Vec<(&Element, String)>) -> String {
-    edits.cold_sort_by_key(|(element, _)| std::cmp::Reverse(element.span.start));
+    edits.sort_by_key(|(element, _)| std::cmp::Reverse(element.span.start));
     let mut text = text.to_owned();
     edits.into_iter().for_each(|(element, new)| text.replace_range(element.span.clone(), &new));
     text

@@ -7,7 +7,6 @@ use cairn_env_real::trust::Roster;
 use cairn_macros::boxed;
 use cairn_records::ports::PortRecord;
 use cairn_service::{Batch, Local, Store};
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::services::NewEvent;
 use cairn_wire::mds::{CsState, Severity, ask};
 use std::net::IpAddr;
@@ -37,7 +36,7 @@ pub async fn follow(local: &Local, store: &Store, id: &str, name: &str, address:
     let earlier = before.iter().flat_map(|it| it.former.iter().chain([&it.name])).chain(&in_roster);
     former.extend(earlier.filter(|old| is_free(old) && has_session(old)).cloned());
     former.retain(|old| old != name);
-    former.cold_sort();
+    former.sort();
     former.dedup();
     let rename = (!former.is_empty()).then(|| Rename { name: name.to_owned(), former });
     if rename != before {

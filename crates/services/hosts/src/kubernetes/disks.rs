@@ -4,7 +4,6 @@ use super::{Settings, text};
 use crate::disks::{Content, Disk, Use};
 use crate::drives;
 use anyhow::{Context as _, Result, bail, ensure};
-use cairn_stdx::ColdSort;
 use cairn_types::ClusterId;
 use serde_json::Value;
 use std::fs::File;
@@ -51,7 +50,7 @@ pub fn expand(entry: &str) -> Result<Vec<PathBuf>> {
         found.push(real);
     }
     ensure!(!found.is_empty(), "the node has no such disk");
-    found.cold_sort();
+    found.sort();
     Ok(found)
 }
 

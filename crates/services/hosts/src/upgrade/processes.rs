@@ -1,6 +1,5 @@
 //! Finds the processes that run a replaced executable, and that are not the main process of a packaged unit.
 
-use cairn_stdx::ColdSort;
 use std::path::Path;
 
 /// Processes that one host names.
@@ -45,7 +44,7 @@ pub(super) fn replaced(installed: &Path) -> Vec<Running> {
 pub(super) fn outdated(installed: &Path, is_known: &dyn Fn(&Running) -> bool) -> Vec<String> {
     let unknown = replaced(installed).into_iter().filter(|process| !is_known(process));
     let mut all: Vec<String> = unknown.map(|process| process.description).collect();
-    all.cold_sort();
+    all.sort();
     all.dedup();
     if all.len() > NAMED_MAX {
         let more = all.split_off(NAMED_MAX).len();

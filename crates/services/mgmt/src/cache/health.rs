@@ -2,7 +2,6 @@
 
 use cairn_admin::health::{Survey, VolumeHealth};
 use cairn_service::{Handle, Local};
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::ClusterStat;
 use std::collections::BTreeMap;
@@ -41,7 +40,7 @@ impl HealthCache {
             let mut known = self.known();
             known.retain(|_, (time, _)| time.elapsed() < AGE_MAX);
             volumes.retain(|volume| known.get(volume).is_none_or(|(time, _)| time.elapsed() >= REFRESH_AGE));
-            volumes.cold_sort_by_key(|volume| known.get(volume).map(|(time, _)| *time));
+            volumes.sort_by_key(|volume| known.get(volume).map(|(time, _)| *time));
         }
         if volumes.is_empty() {
             return;

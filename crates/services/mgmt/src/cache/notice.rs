@@ -3,7 +3,6 @@
 use super::{CachedVolume, Volumes};
 use cairn_admin::{Local, snapshot_protection, trash};
 use cairn_service::Change;
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::jobs::JobKind;
 use futures::{StreamExt, TryStreamExt};
@@ -121,6 +120,6 @@ pub fn notices(
         })
     };
     let mut all: Vec<Notice> = changes.iter().filter_map(notice).collect();
-    all.cold_sort_by_key(|notice| notice.index);
+    all.sort_by_key(|notice| notice.index);
     all
 }

@@ -10,7 +10,6 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_admin::access::hex;
 use cairn_admin::access::sso::{Provider, Sso};
 use cairn_admin::{Error, Result, outbound};
-use cairn_stdx::ColdSort;
 use credentials::Credentials;
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -294,7 +293,7 @@ fn scopes(settings: &Sso, offered: Option<&[String]>) -> String {
             scopes.push(name);
         }
     }
-    scopes.cold_sort();
+    scopes.sort_unstable();
     scopes.dedup();
     scopes.retain(|it| *it != "openid");
     scopes.insert(0, "openid");

@@ -9,7 +9,6 @@ use super::segment::{Directory, Segment, Series, Tier};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockReply};
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
 use serde::{Deserialize, Serialize};
@@ -171,7 +170,7 @@ impl<'a> Archive<'a> {
             }));
             at += count;
         }
-        entries.cold_sort_by_key(|entry| entry.number);
+        entries.sort_by_key(|entry| entry.number);
         Ok(entries)
     }
 
@@ -277,7 +276,7 @@ impl<'a> Archive<'a> {
     /// Keeps the `count` segments that were stored last. Retention is a count, so that a wrong clock deletes nothing.
     pub async fn limit_segments(&mut self, tier: Tier, count: u64) -> Result<()> {
         let mut positions: Vec<u64> = self.entries(tier, 0..u64::MAX).await?.iter().map(|it| it.position).collect();
-        positions.cold_sort();
+        positions.sort_unstable();
         match positions.get(positions.len().saturating_sub(count as usize)) {
             Some(tail) => self.advance_tail(tier, *tail).await,
             None => Ok(()),

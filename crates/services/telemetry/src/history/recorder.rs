@@ -3,7 +3,6 @@
 use super::sample::{Key, Mean, Sample, sample_of};
 use super::segment::{Segment, Series, Tier};
 use crate::{Item, Snapshot};
-use cairn_stdx::ColdSort;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -32,7 +31,7 @@ impl Minute {
         let servers = [&snapshot.hosts, &snapshot.disks, &snapshot.mds].into_iter().flatten();
         let mut samples: BTreeMap<Key, Sample> = servers.chain([&snapshot.cluster]).map(pair).collect();
         let mut clients: Vec<&Item> = snapshot.clients.iter().filter(|client| client.age_ms.is_some()).collect();
-        clients.cold_sort_by(|a, b| b.window.iops().total_cmp(&a.window.iops()));
+        clients.sort_by(|a, b| b.window.iops().total_cmp(&a.window.iops()));
         let volumes = snapshot.volumes.iter().filter(|it| it.window.iops() > 0.0 || it.window.queue_depth > 0.0);
         for (items, detailed) in [(clients, &mut self.clients), (volumes.collect(), &mut self.volumes)] {
             for (key, sample) in items.into_iter().map(pair) {

@@ -5,7 +5,6 @@ mod family;
 use crate::{Allocatable, Item, Snapshot};
 use cairn_admin::cluster::{HEALTH_WORDS, health_word, state_word};
 use cairn_metrics::{Counter, Kind, Totals};
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo, MdsLag, VolumeInfo};
 use family::Value;
@@ -366,7 +365,7 @@ impl Page<'_> {
         const LABELS: &[&str] = &["client", "host"];
         let all = self.live.iter().flat_map(|(stat, snapshot)| stat.clients.iter().zip(&snapshot.clients));
         let mut sessions: Vec<_> = all.filter(|(_, item)| item.age_ms.is_some()).collect();
-        sessions.cold_sort_by(|(_, a), (_, b)| b.window.iops().total_cmp(&a.window.iops()));
+        sessions.sort_by(|(_, a), (_, b)| b.window.iops().total_cmp(&a.window.iops()));
         sessions.truncate(CLIENTS_MAX);
         let clients: Vec<_> =
             sessions.iter().map(|(info, it)| (*it, vec![it.id.clone(), info.host_name.clone()])).collect();

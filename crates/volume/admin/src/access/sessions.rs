@@ -5,7 +5,6 @@ use crate::Result;
 use cairn_env_real::clock;
 use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -49,7 +48,7 @@ pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
     let prefix = format!("{PREFIX}{}/", caller.id);
     let secret = new_secret();
     let mut existing = store.list::<SessionRecord>(&prefix).await?;
-    existing.cold_sort_by_key(|session| std::cmp::Reverse(session.revision));
+    existing.sort_by_key(|session| std::cmp::Reverse(session.revision));
     let oldest = existing.into_iter().skip(SESSIONS_MAX - 1).take(SESSIONS_MAX);
     let batch = oldest.fold(Batch::new(), |batch, session| batch.delete(session.key));
     store

@@ -14,7 +14,6 @@ use cairn_macros::boxed;
 use cairn_records::attachments::ATTACHMENTS;
 use cairn_records::claims::{Claim, Server};
 use cairn_service::{Handle, Store, Stored, table};
-use cairn_stdx::ColdSort;
 use cairn_types::{GlobalId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -78,7 +77,7 @@ pub fn check_host_name(name: &str) -> Result<()> {
 #[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
     let mut all: Vec<Attachment> = store.list(ATTACHMENTS).await?.into_iter().map(|stored| stored.value).collect();
-    all.cold_sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
+    all.sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
     Ok(all)
 }
 
@@ -87,7 +86,7 @@ pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
 pub async fn list_with_guests(local: &Local) -> Result<Vec<Attachment>> {
     let mut all = list(&Handle::attach(&local.client, &local.cluster).store()).await?;
     all.extend(claims::unserved(local).await?.into_iter().map(|(name, claim)| describe_unserved(name, claim)));
-    all.cold_sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
+    all.sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
     Ok(all)
 }
 

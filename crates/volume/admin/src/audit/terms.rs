@@ -2,7 +2,6 @@
 
 use super::subject::COMMENT;
 use super::{Audit, AuditRequest};
-use cairn_stdx::ColdSort;
 use serde_json::Value;
 
 /// The actions, each with the other verbs that stand for it.
@@ -41,7 +40,7 @@ impl Terms {
         let parts: Vec<String> = pairs.flat_map(|(volume, snapshot)| [volume, snapshot].map(str::to_owned)).collect();
         terms.objects.extend(parts);
         terms.objects.retain(|name| !["", "true", "false", "(hidden)", COMMENT].contains(&name.as_str()));
-        terms.objects.cold_sort();
+        terms.objects.sort();
         terms.objects.dedup();
         terms
     }

@@ -7,7 +7,6 @@ use crate::access::Scope;
 use crate::{Error, Result};
 use cairn_macros::boxed;
 use cairn_service::{Handle, Store, Stored};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use cairn_wire::mds::plans::{TERMS, Terms};
 use cairn_wire::mds::projects::PROJECT_TAG;
@@ -203,7 +202,7 @@ impl<'a> Sums<'a> {
 
     pub fn into_rows(self) -> Vec<UsageRow> {
         let mut rows: Vec<UsageRow> = self.rows.into_values().map(|(row, _)| row).collect();
-        rows.cold_sort_by(|one, other| (&one.name, &one.user).cmp(&(&other.name, &other.user)));
+        rows.sort_by(|one, other| (&one.name, &one.user).cmp(&(&other.name, &other.user)));
         rows
     }
 }

@@ -3,7 +3,6 @@
 use super::VolumeHealth;
 use crate::cluster::{full_server, health_word, is_full, mds_label};
 use crate::volumes::is_of_s3;
-use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -62,7 +61,7 @@ impl Verdict {
         let is_healthy = state == "healthy";
         let (of_s3, mut at_risk): (Vec<_>, Vec<_>) =
             volumes.iter().filter(|(_, health)| *health >= VolumeHealth::Degraded).partition(|it| is_of_s3(&it.0));
-        at_risk.cold_sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
+        at_risk.sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
         let named = at_risk.iter().take(VOLUMES_NAMED_MAX);
         let is_at_quota = quota.is_some_and(|quota| stat.used >= quota);
         let usual_step = next_step(stat, state, is_at_quota);

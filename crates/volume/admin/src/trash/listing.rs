@@ -10,7 +10,6 @@ use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_records::locks::Mark;
 use cairn_service::Stored;
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::safeguards::{TRASH_PREFIX, purge_key};
@@ -112,7 +111,7 @@ pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
             entries.push(Entry { record: records.remove(&key(info.volume)), info, volume });
         }
     }
-    entries.cold_sort_by_key(|entry| (entry.deleted_ns(), entry.info.volume));
+    entries.sort_by_key(|entry| (entry.deleted_ns(), entry.info.volume));
     Ok(entries)
 }
 

@@ -2,7 +2,6 @@
 
 use crate::{Cluster, Error};
 use cairn_macros::boxed;
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::ask;
 use cairn_wire::mds::catalog::{Settings, VolumeDetails};
@@ -75,7 +74,7 @@ impl Cluster {
             all.extend(page.items);
             is_last = page.is_last;
         }
-        all.cold_sort_by(|a, b| (&a.volume_name, a.layer).cmp(&(&b.volume_name, b.layer)));
+        all.sort_by(|a, b| (&a.volume_name, a.layer).cmp(&(&b.volume_name, b.layer)));
         Ok(all)
     }
 

@@ -8,7 +8,6 @@ pub use cairn_records::mirrors::*;
 use cairn_records::recovery::TransferProgress;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Batch, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use serde::Serialize;
@@ -229,7 +228,7 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
         }
     };
     let mut all: Vec<Mirror> = pairs.into_iter().map(|stored| stored.value).map(show).collect();
-    all.cold_sort_by(|a, b| a.volume.cmp(&b.volume));
+    all.sort_by(|a, b| a.volume.cmp(&b.volume));
     let behind: Vec<Mirror> =
         all.iter().filter(|mirror| mirror.group.is_some() && !mirror.is_in_sync).cloned().collect();
     for mirror in all.iter_mut().filter(|mirror| mirror.is_in_sync) {

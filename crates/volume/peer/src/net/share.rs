@@ -5,7 +5,6 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::since;
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
-use cairn_stdx::ColdSort;
 use cairn_types::{Duration, Instant, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -100,7 +99,7 @@ impl Place {
             self.enqueue().await?;
         }
         let mut all = self.store.list::<LinkUse>(&format!("{USES}{}/", self.peer)).await?;
-        all.cold_sort_by_key(|stored| stored.revision);
+        all.sort_by_key(|stored| stored.revision);
         // It has ended with a session, or an earlier holder of the volume has deleted it.
         let Some(own) = all.iter().position(|stored| stored.key == self.key) else {
             return self.enqueue().await.map(|()| Share { rate: None, pause: POLL });

@@ -12,7 +12,6 @@ pub use report::{DutyState, DutyStatus, PREFIX, Report, publish};
 
 use crate::Error;
 use cairn_env_real::{clock, runtime};
-use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use health::Health;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -184,9 +183,7 @@ impl Drop for Step {
 fn statuses() -> Vec<DutyStatus> {
     let duties: Vec<_> = lock(&DUTIES).iter().filter_map(Weak::upgrade).collect();
     let mut all: Vec<_> = duties.iter().map(|duty| lock(duty).status(clock::now())).collect();
-    all.cold_sort_by_key(|duty| {
-        (duty.name.clone(), duty.since_ns.unwrap_or(Timestamp::MAX), duty.state == DutyState::Ok)
-    });
+    all.sort_by_key(|duty| (duty.name.clone(), duty.since_ns.unwrap_or(Timestamp::MAX), duty.state == DutyState::Ok));
     all.dedup_by(|other, worst| {
         if other.name != worst.name {
             return false;

@@ -7,7 +7,6 @@ use crate::exit::{self, usage};
 use crate::report::Report;
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_s3::direct::{BucketAccess, DirectError, NewObject, ObjectName};
-use cairn_stdx::ColdSort;
 use cairn_types::text::escape;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -198,7 +197,7 @@ fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
             list.push(below.join(entry.file_name()));
         }
     }
-    files.cold_sort();
+    files.sort();
     Ok(files)
 }
 

@@ -11,7 +11,6 @@ use cairn_admin::freeze::SnapshotMarks;
 use cairn_admin::snapshots::Snapshot;
 use cairn_admin::trash;
 use cairn_export::Cluster;
-use cairn_stdx::ColdSort;
 use cairn_types::{LayerId, Timestamp, VolumeId, format_size};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use std::collections::BTreeMap;
@@ -141,7 +140,7 @@ fn tree_lines(snapshots: &[SnapshotInfo], heads: &[(LayerId, String)], volume: O
     while let Some((lead, indent, layer, text)) = pending.pop() {
         lines.push(format!("{lead}{text}"));
         let mut below = layer.and_then(|layer| children.remove(&layer)).unwrap_or_default();
-        below.cold_sort_by_key(|(continues, ..)| *continues);
+        below.sort_by_key(|(continues, ..)| *continues);
         if let Some((_, layer, text)) = below.pop_if(|(continues, ..)| *continues) {
             pending.push((indent.clone(), indent.clone(), layer, text));
         }

@@ -15,7 +15,6 @@ use cairn_admin::volumes::{Volume, is_of_s3};
 use cairn_admin::{Local, locks};
 use cairn_export::Cluster;
 use cairn_layers::admin::{Space, Usage};
-use cairn_stdx::ColdSort;
 use cairn_types::{ClientId, ClusterId, Duration, GlobalId, VolumeId, format_size};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
@@ -218,7 +217,7 @@ pub(super) async fn list(
         Some(name) => {
             let mut members = cairn_admin::projects::members(cluster, name).await?;
             members.retain(cairn_admin::volumes::is_listed);
-            members.cold_sort_by(|one, other| one.name.cmp(&other.name));
+            members.sort_by(|one, other| one.name.cmp(&other.name));
             members
         }
     };

@@ -9,7 +9,6 @@ use crate::units::{self, format_seconds, format_time};
 use anyhow::Result;
 use cairn_admin::access::Scope;
 use cairn_admin::trash::{self, Choice, TrashState, TrashedVolume};
-use cairn_stdx::ColdSort;
 use cairn_types::{Timestamp, format_size};
 use cairn_wire::mds::VolumeInfo;
 use serde_json::json;
@@ -98,7 +97,7 @@ pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<Re
         [] => Ok(trash::list(local, &Scope::ALL).await?),
         _ => Ok(futures::future::try_join_all(names.iter().map(|it| trash::find(local, &Scope::ALL, it))).await?),
     })?;
-    entries.cold_sort_by_key(|it| it.info.volume);
+    entries.sort_by_key(|it| it.info.volume);
     entries.dedup_by_key(|it| it.info.volume);
     let claims = if names.is_empty() {
         context.with_local(async |local| Ok(trash::list_claims(local).await?))?

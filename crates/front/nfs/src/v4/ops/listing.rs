@@ -7,7 +7,6 @@ use crate::v4::compound::Compound;
 use crate::v4::namespace::{Node, pseudo_id};
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::{Bitmap, Writer};
-use cairn_stdx::ColdSort;
 use cairn_vfs::ops::dir::Line;
 use cairn_wire::mds::Attr;
 
@@ -85,7 +84,7 @@ async fn list_pseudo(call: &Compound<'_>, path: &str, page: &mut Page) -> Outcom
     let mut names: Vec<(u64, &str)> =
         namespace.children(path).into_iter().map(|name| (pseudo_id(name), name)).collect();
     names.retain(|(cookie, _)| *cookie > page.cookie);
-    names.cold_sort();
+    names.sort();
     for (cookie, name) in names {
         let Some(node) = namespace.at(&format!("{path}/{name}")) else { continue };
         let attr = match call.attr_of(&node).await {

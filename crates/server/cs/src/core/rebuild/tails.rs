@@ -11,7 +11,7 @@
 
 use super::{Job, RebuildContext, Rebuilds};
 use crate::blocks::{merge_runs, run_outside};
-use cairn_stdx::{ColdSort, planted};
+use cairn_stdx::planted;
 use cairn_types::{ChunkId, CsId, Epoch, Sequence};
 use cairn_wire::cs::BlockRange;
 use cairn_wire::{Effects, Now};
@@ -143,7 +143,7 @@ impl Rebuilds {
     ) {
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.tails.is_comparing = false;
-        job.order.sources.cold_sort_by_key(|source| job.tails.whole_tail(source.0).is_none());
+        job.order.sources.sort_by_key(|source| job.tails.whole_tail(source.0).is_none());
         job.last_block_at = now.mono;
         self.switch_source(context, now, chunk, 0, None, out);
     }

@@ -17,7 +17,6 @@ use cairn_admin::quotas::{self, Quota};
 use cairn_admin::{attributes, directories};
 use cairn_env::Buf;
 use cairn_export::packs::{NewRecord, PackWriter, Placed};
-use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, InodeId};
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{BATCH_MAX, PACKED_SIZE_MAX, PackClass, RESERVED_INODES, Step, StepDone};
@@ -450,7 +449,7 @@ impl Destination for FileWriter<'_> {
         let (mut batched, mut single): (Vec<&SmallFile<'_>>, Vec<_>) =
             files.iter().partition(|it| allowance.take(it.bytes.len() as u64) && self.is_packable(it));
         drop(allowance);
-        batched.cold_sort_by_key(|it| self.parent(it.item).storage.encode());
+        batched.sort_by_key(|it| self.parent(it.item).storage.encode());
         for alike in batched.chunk_by(|one, other| self.parent(one.item).storage == self.parent(other.item).storage) {
             single.extend(self.pack_all(alike).await?);
         }
