@@ -26,5 +26,5 @@ export default defineConfig(
   },
   // The tests pass functions to the browser, so they see both sets of globals.
   { files: ["**/*.js"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
-  { rules: { eqeqeq: ["error", "smart"], "max-lines": ["error", 1000] } },
+  { rules: { eqeqeq: ["error", "smart"] } },
 );

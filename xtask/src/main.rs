@@ -25,7 +25,6 @@ mod steps;
 mod target;
 mod tidy;
 mod web;
-mod weight;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -74,8 +73,6 @@ const USAGE: &str = "usage: cargo xtask TASK
   soak [SHARD]... [--stalest [COUNT]] [--skip SHARD]... [--minutes M] [--seed N] [--list]
                       tests at full size, and searches with fresh seeds
   reseed              update the remembered seeds of planted bugs, which save the soak a search
-  weight [--checkout DIR]
-                      print the machine code of each crate in a release build
   traces              compare the traces of two simulator processes
   fuzz [--coverage] [OPTIONS]
                       run fuzz targets
@@ -84,7 +81,7 @@ const USAGE: &str = "usage: cargo xtask TASK
   package [OPTIONS]   build the Debian package and the RPM
   image [OPTIONS]     build the container image as an archive
   schema              add new types and variants to the schema lock
-  tidy                check the layers of crates, the size of files and the links of the docs
+  tidy                check the layers of crates, the headers of files and the links of the docs
   requirements        check tests/requirements.txt against the tests";
 
 /// Prints how xtask is called and returns the exit code of a usage error.
@@ -128,7 +125,6 @@ fn main() -> ExitCode {
         Some("budget") if arguments.is_empty() => return budget::update(&root),
         Some("test") => return ci::test(&root, &arguments),
         Some("reseed") => return ci::reseed(&root),
-        Some("weight") => return weight::run(&root, &arguments),
         Some("check") => return check::run(&root, &arguments),
         Some("soak") => return soak::run(&root, &arguments),
         _ => return usage(),

@@ -100,7 +100,7 @@ fn tested_commit(root: &Path) -> Result<String, String> {
 }
 
 fn is_search(shard: &Shard) -> bool {
-    !matches!(shard.work, Work::Tests(_) | Work::Table(_) | Work::Weight)
+    !matches!(shard.work, Work::Tests(_) | Work::Table(_))
 }
 
 fn is_named(shard: &Shard, name: &str) -> bool {

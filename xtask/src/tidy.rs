@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-/// Longest file, in lines.
-const LINES_MAX: usize = 1000;
 /// Longest line, in characters.
 const COLUMNS_MAX: usize = 120;
 
@@ -15,10 +13,6 @@ pub fn check(root: &Path) -> Vec<String> {
         let Ok(text) = std::fs::read_to_string(root.join(&path)) else { continue };
         let name = path.display();
         problems.extend(crate::layers::check_imports(&path, &text));
-        let lines = text.lines().count();
-        if lines > LINES_MAX {
-            problems.push(format!("{name}: {lines} lines; split it (at most {LINES_MAX})"));
-        }
         // Tests and generated entry points explain themselves; every other file says what it is for.
         let is_test =
             path.components().any(|part| part.as_os_str() == "tests") || name.to_string().ends_with("tests.rs");

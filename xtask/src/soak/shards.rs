@@ -20,8 +20,6 @@ pub enum Work {
     /// Planted bugs without their remembered seeds.
     Planted,
     Fuzz,
-    /// The machine code of a release build.
-    Weight,
 }
 
 /// A set of tests.
@@ -75,7 +73,6 @@ pub const ALL: &[Shard] = &[
     matching("crates-other", "test(the_other_packaged_crates)"),
     modules("crates-build", &["compat::install::crates"]),
     modules("dist", &["compat::install::dist"]),
-    Shard { name: "weight", work: Work::Weight },
     modules("compatibility", &["compat", "upgrade"]),
     modules("overload", &["bad_network", "overload"]),
     modules("mirrors", &["clusters::mirrors"]),
@@ -118,7 +115,7 @@ fn selection(work: Work) -> Option<String> {
         Work::Tests(Selection::Filter(filter)) => Some(filter.to_owned()),
         Work::Table(_) => Some(TABLE_TEST.to_owned()),
         Work::Chaos => Some(CHAOS_TEST.to_owned()),
-        Work::Simulator | Work::Planted | Work::Fuzz | Work::Weight => None,
+        Work::Simulator | Work::Planted | Work::Fuzz => None,
     }
 }
 

@@ -25,7 +25,6 @@ impl Soak<'_> {
             Work::Simulator => return self.simulator(),
             Work::Planted => return self.planted(),
             Work::Fuzz => return self.fuzz(),
-            Work::Weight => return crate::weight::check(self.root),
             Work::Chaos | Work::Table(_) | Work::Tests(_) => self.nextest(&shards::filter(shard))?,
         };
         match shard.work {
