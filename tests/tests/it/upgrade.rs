@@ -160,7 +160,7 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
 
 #[test]
 #[ignore = "soak"]
-fn a_cluster_of_the_real_release_0_5_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
+fn a_cluster_of_the_real_release_0_6_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
     upgrade_from(&Release::last());
 }
 

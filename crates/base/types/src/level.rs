@@ -10,9 +10,9 @@ pub struct Level(pub u32);
 
 impl Level {
     /// The highest level that this build supports.
-    pub const CURRENT: Self = Self(7);
-    /// The level of release 0.5.0. No process below it is talked to, and no cluster below it serves anyone.
-    pub const OLDEST_PEER: Self = Self(6);
+    pub const CURRENT: Self = Self(8);
+    /// The level of release 0.6.0. No process below it is talked to, and no cluster below it serves anyone.
+    pub const OLDEST_PEER: Self = Self(7);
 
     /// The one after this.
     pub fn next(self) -> Self {
@@ -36,8 +36,8 @@ mod tests {
     use super::Level;
 
     #[test]
-    fn neighbours_work_together_from_release_0_5_on() {
-        for (a, b, works) in [(6, 6, true), (6, 7, true), (7, 8, true), (6, 8, false), (5, 6, false), (5, 5, false)] {
+    fn neighbours_work_together_from_release_0_6_on() {
+        for (a, b, works) in [(7, 7, true), (7, 8, true), (8, 9, true), (7, 9, false), (6, 7, false), (6, 6, false)] {
             assert_eq!(Level(a).works_with(Level(b)), works, "{a} with {b}");
             assert_eq!(Level(b).works_with(Level(a)), works, "{b} with {a}");
         }

@@ -59,7 +59,7 @@ fn finalize(node: &Node) {
 
 #[test]
 #[ignore = "soak"]
-fn gateways_and_peers_of_the_real_release_0_5_0_work_with_new_ones_throughout_an_upgrade() {
+fn gateways_and_peers_of_the_real_release_0_6_0_work_with_new_ones_throughout_an_upgrade() {
     let scratch = scratch();
     let program = LAST.binary();
     let mut servers = Sites::start_joined(scratch.path(), &program);

@@ -125,7 +125,7 @@ impl Peers {
 
 #[test]
 #[ignore = "soak"]
-fn a_cluster_of_the_real_release_0_5_0_and_an_upgraded_peer_keep_replicating() {
+fn a_cluster_of_the_real_release_0_6_0_and_an_upgraded_peer_keep_replicating() {
     let mut script = Script::new(10);
     let program = LAST.binary();
     script.node.program = program.clone();

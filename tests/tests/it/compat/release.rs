@@ -12,10 +12,11 @@ pub const V0_2_0: Release = Release { version: "0.2.0", level: 3, commit: "6231c
 pub const V0_3_0: Release = Release { version: "0.3.0", level: 4, commit: "052c90d639c877856c5abc30dcb7b9b74f55de1f" };
 pub const V0_4_0: Release = Release { version: "0.4.0", level: 5, commit: "d8511f031b05d04fc68cbf0b23a2d23f804a8ed1" };
 pub const V0_5_0: Release = Release { version: "0.5.0", level: 6, commit: "6ab1bba0c9eddc7f101a7587cda64c3068dd8da3" };
+pub const V0_6_0: Release = Release { version: "0.6.0", level: 7, commit: "f9111826e8bd7342e0dcacf3d7f6dc99291c8167" };
 /// Ordered from oldest to newest. The data of each must open.
-pub const ALL: [Release; 5] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
+pub const ALL: [Release; 6] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0];
 /// The release whose programs must keep working, and whose processes run beside those of this one.
-pub const LAST: Release = V0_5_0;
+pub const LAST: Release = V0_6_0;
 
 /// A build that takes longer than this hangs.
 const BUILD_TIME_MAX: Duration = Duration::from_secs(50 * 60);
@@ -39,7 +40,7 @@ impl Release {
         workspace().join("tests/fixtures").join(self.version).join(name)
     }
 
-    /// Returns the binary that a variable such as `CAIRN_BIN_0_5_0` names, or the one in the user's cache, which is
+    /// Returns the binary that a variable such as `CAIRN_BIN_0_6_0` names, or the one in the user's cache, which is
     /// built on first use.
     pub fn binary(self) -> PathBuf {
         assert_eq!(self.version, LAST.version, "of an earlier release, only the data is tested");

@@ -231,7 +231,7 @@ fn roll_under(mounts: &Mounts, node: &mut Node, servers: &[(&str, &Release)], lo
 
 #[test]
 #[ignore = "soak"]
-fn a_cluster_of_the_real_release_0_5_0_is_upgraded_under_old_and_new_mounts_and_loses_no_file() {
+fn a_cluster_of_the_real_release_0_6_0_is_upgraded_under_old_and_new_mounts_and_loses_no_file() {
     needs_fuse!();
     let old = &Release::last();
     let new = &Release::current();

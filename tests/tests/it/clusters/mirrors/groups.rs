@@ -110,7 +110,7 @@ fn an_idle_machine_outlasts_its_bridge_and_fails_over_whole_with_its_site() {
 
 #[test]
 #[ignore = "soak"]
-fn a_witness_of_the_real_release_0_5_0_keeps_a_machine_together() {
+fn a_witness_of_the_real_release_0_6_0_keeps_a_machine_together() {
     let mut command = Command::new(LAST.binary());
     let sites = Sites::start(2);
     let a = sites.site(1);
