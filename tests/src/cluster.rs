@@ -1,5 +1,6 @@
 //! The quickstart cluster of a test, its own or the shared one: its directory, its processes, its end.
 
+use crate::held::Held;
 use crate::nbd::NbdClient;
 use crate::process::{self, HANGS, Outcome, poll};
 use cairn_client::cluster::{ClusterFiles, host_id_under, host_name};
@@ -24,12 +25,14 @@ pub struct Cluster {
     /// Other tests use it too, so this one must not stop any part of it.
     is_shared: bool,
     has_planted_panics: bool,
+    is_unprivileged: bool,
     cs_size: &'static str,
     cs_count: usize,
     mds_count: usize,
     supervisor: Option<Child>,
     by_hand: Vec<(String, Child)>,
-    pids: Arc<Mutex<Vec<u32>>>,
+    /// What the watchdog kills.
+    held: Arc<Mutex<Vec<Held>>>,
     // Dropping the sender ends the watchdog.
     _watchdog: mpsc::Sender<()>,
     scratch: PathBuf,
@@ -48,6 +51,19 @@ pub fn scratch() -> tempfile::TempDir {
         None => builder.tempdir(),
     }
     .expect("make a scratch directory")
+}
+
+/// A scratch directory to which [`process::unprivileged`] commands may write.
+pub fn unprivileged_scratch() -> tempfile::TempDir {
+    let scratch = scratch();
+    open_to_unprivileged(scratch.path());
+    scratch
+}
+
+fn open_to_unprivileged(dir: &Path) {
+    if process::is_root() {
+        std::os::unix::fs::chown(dir, Some(process::NOBODY), Some(process::NOBODY)).expect("hand over the directory");
+    }
 }
 
 /// The configuration of a client in the test's own process, for the cluster `name` of a configuration directory.
@@ -151,6 +167,17 @@ impl Cluster {
         cluster
     }
 
+    /// As [`Cluster::start`], with [unprivileged](process::unprivileged) daemons. It may have no mount.
+    pub fn start_unprivileged(limit: Duration) -> Self {
+        let mut cluster = Self::new(limit, usual_cs_size());
+        cluster.is_unprivileged = true;
+        open_to_unprivileged(&cluster.scratch);
+        // The build directory may be closed to that user, and quickstart starts its daemons by their path.
+        std::fs::copy(process::binary(), cluster.beside("cairn")).expect("copy the executable");
+        cluster.start_again();
+        cluster
+    }
+
     fn planted_panics(&self) -> Option<(&str, &Path)> {
         self.has_planted_panics.then_some(("CAIRN_PLANTED_PANICS", &self.scratch))
     }
@@ -160,13 +187,13 @@ impl Cluster {
         let limit = process::wait_limit(limit.max(2 * HANGS)) + WATCHDOG_GRACE;
         let scratch = scratch();
         let path = std::fs::canonicalize(scratch.path()).expect("the directory exists");
-        let pids = Arc::new(Mutex::new(Vec::new()));
+        let held = Arc::new(Mutex::new(Vec::<Held>::new()));
         let (watchdog, ended) = mpsc::channel();
-        let watched = Arc::clone(&pids);
+        let watched = Arc::clone(&held);
         let watch = move || {
             if ended.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
                 eprintln!("the test took longer than {} s: its cluster is killed", limit.as_secs());
-                watched.lock().expect("no panic holds it").iter().for_each(|pid| process::signal(*pid, libc::SIGKILL));
+                watched.lock().expect("no panic holds it").iter().for_each(|held| held.signal(libc::SIGKILL));
             }
         };
         std::thread::Builder::new().name("watchdog".into()).spawn(watch).expect("start the watchdog");
@@ -174,12 +201,13 @@ impl Cluster {
             dir: path.join("q"),
             is_shared: false,
             has_planted_panics: false,
+            is_unprivileged: false,
             cs_size,
             cs_count: 4,
             mds_count: mds_count(),
             supervisor: None,
             by_hand: Vec::new(),
-            pids,
+            held,
             _watchdog: watchdog,
             scratch: path,
             _scratch: scratch,
@@ -196,24 +224,30 @@ impl Cluster {
         let log = File::options().create(true).append(true).open(&log_path).expect("open the log");
         let start = if self.has_planted_panics { whole_quickstart } else { quickstart };
         let mut command = start(&self.dir, self.cs_size);
+        if self.is_unprivileged {
+            let privileged = std::mem::replace(&mut command, process::unprivileged(self.beside("cairn")));
+            let variables = privileged.get_envs().filter_map(|(name, value)| Some((name, value?)));
+            command.args(privileged.get_args()).envs(variables).current_dir(&self.scratch);
+        }
         command.envs(self.planted_panics());
         command.args(["--cs-count", &self.cs_count.to_string(), "--mds-count", &self.mds_count.to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);
         let begun = process::now();
         let mut child = command.spawn().expect("start cairn");
-        self.pids.lock().expect("not poisoned").push(child.id());
+        self.held.lock().expect("not poisoned").push(Held::child(&child));
+        let needs_mount = !self.is_unprivileged && Path::new("/dev/fuse").exists();
         poll("the quickstart cluster serves", HANGS, || {
             if let Some(status) = child.try_wait().expect("wait for cairn") {
                 panic!("quickstart ended with {status}: {}", std::fs::read_to_string(&log_path).unwrap_or_default());
             }
             let text = std::fs::read_to_string(self.dir.join("pids")).ok()?;
-            text.lines().any(|line| line.starts_with("mount ") || !Path::new("/dev/fuse").exists()).then_some(())
+            text.lines().any(|line| line.starts_with("mount ") || !needs_mount).then_some(())
         });
         self.start_took = begun.elapsed();
         eprintln!("the cluster serves after {:.1} s", self.start_took.as_secs_f64());
         self.supervisor = Some(child);
-        self.pids.lock().expect("not poisoned").extend(self.processes().values());
+        self.held.lock().expect("not poisoned").extend(self.hold_all());
     }
 
     pub fn dir(&self) -> &Path {
@@ -273,17 +307,29 @@ impl Cluster {
         all
     }
 
+    /// Holds a process of [`Cluster::processes`], unless it has ended.
+    fn hold(&self, pid: u32) -> Option<Held> {
+        let by_hand = self.by_hand.iter().find(|(_, child)| child.id() == pid);
+        by_hand.map(|(_, child)| Held::child(child)).or_else(|| Held::working_in(&self.dir, pid))
+    }
+
+    fn hold_all(&self) -> Vec<Held> {
+        self.processes().into_values().filter_map(|pid| self.hold(pid)).collect()
+    }
+
     /// `kill -9`; returns when the process is gone.
     pub fn kill(&self, label: &str) {
         let pid = *self.processes().get(label).unwrap_or_else(|| panic!("{label} runs"));
-        process::signal(pid, libc::SIGKILL);
+        if let Some(held) = self.hold(pid) {
+            held.signal(libc::SIGKILL);
+        }
         poll("a killed process is gone", HANGS, || (!process::is_alive(pid)).then_some(()));
     }
 
     /// `kill -9` of every process of the cluster, the daemons first, without a pause between them.
     pub fn kill_everything(&mut self) {
         let pids: Vec<u32> = self.processes().into_values().collect();
-        pids.iter().for_each(|pid| process::signal(*pid, libc::SIGKILL));
+        self.hold_all().iter().for_each(|held| held.signal(libc::SIGKILL));
         if let Some(mut supervisor) = self.supervisor.take() {
             supervisor.kill().and_then(|()| supervisor.wait()).expect("kill the supervisor");
         }
@@ -291,7 +337,7 @@ impl Cluster {
             let _ = child.wait();
         }
         poll("all processes are gone", HANGS, || pids.iter().all(|pid| !process::is_alive(*pid)).then_some(()));
-        self.pids.lock().expect("not poisoned").clear();
+        self.held.lock().expect("not poisoned").clear();
     }
 
     /// Stops the cluster as Ctrl-C does, then what was started by hand, and checks that all of it ended.
@@ -308,7 +354,7 @@ impl Cluster {
             poll(&format!("{label} stops"), HANGS, || child.try_wait().expect("wait"));
         }
         assert!(pids.iter().all(|pid| !process::is_alive(*pid)), "a daemon outlived its cluster");
-        self.pids.lock().expect("not poisoned").clear();
+        self.held.lock().expect("not poisoned").clear();
     }
 
     /// The command a user would type, with the cluster's environment.
@@ -357,7 +403,7 @@ impl Cluster {
         command.args(words).stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGKILL);
         let child = command.spawn().expect("start cairn");
-        self.pids.lock().expect("not poisoned").push(child.id());
+        self.held.lock().expect("not poisoned").push(Held::child(&child));
         self.by_hand.retain(|(other, _)| other != label);
         self.by_hand.push((label.to_owned(), child));
     }
@@ -425,16 +471,9 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             self.print_logs();
         }
-        let mut pids = std::mem::take(&mut *self.pids.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
-        pids.extend(self.processes().into_values());
-        // The list may name processes that ended long ago; kill only what is of this cluster.
-        let marker = self.dir.display().to_string();
-        let is_ours = |pid: u32| {
-            let place = |name: &str| std::fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            let text = [place("cmdline"), place("environ")].concat();
-            String::from_utf8_lossy(&text).contains(&marker)
-        };
-        pids.iter().filter(|pid| is_ours(**pid)).for_each(|pid| process::signal(*pid, libc::SIGKILL));
+        let mut held = std::mem::take(&mut *self.held.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        held.extend(self.hold_all());
+        held.iter().for_each(|held| held.signal(libc::SIGKILL));
         if let Some(mut supervisor) = self.supervisor.take() {
             let _ = supervisor.kill().and_then(|()| supervisor.wait());
         }

@@ -8,6 +8,7 @@ pub mod api;
 pub mod chaos;
 pub mod cluster;
 pub mod fault_disk;
+pub mod held;
 pub mod hosts;
 pub mod nbd;
 pub mod process;

@@ -1,5 +1,7 @@
 //! Processes: running them with a limit, killing them by id, waiting for what they do.
 
+use crate::held::Held;
+use rustix::event::{PollFd, PollFlags};
 use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -10,6 +12,8 @@ pub use cairn_testkit::skip;
 /// Whatever takes longer than this hangs. A slow machine must not fail a test, so nothing that only waits has less.
 /// The gate lowers every limit of [`poll`] and [`run`] to its own.
 pub const HANGS: Duration = Duration::from_secs(600);
+/// The user and the group `nobody`.
+pub const NOBODY: u32 = 65_534;
 /// Time between the first looks at a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two looks of a long wait. Many looks start a process, which takes the cores from the other tests.
@@ -28,7 +32,7 @@ pub fn binary() -> PathBuf {
     });
     assert!(
         path.is_file(),
-        "{} is missing: build it with `cargo build` in the same profile, or name an executable in CAIRN_BIN",
+        "{} is missing: run the system tests with `cargo xtask test`, or name an executable in CAIRN_BIN",
         path.display()
     );
     path
@@ -161,27 +165,19 @@ pub fn run_with_input(command: &mut Command, input: &str, limit: Duration) -> Ou
 }
 
 /// Returns as soon as `child` has ended, or nothing after `limit`.
-#[expect(unsafe_code, reason = "pidfd_open(2) and poll(2)")]
 fn wait_for_exit(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
-    use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-    // SAFETY: plain system call. The child has not been waited for, so the id is still its own.
-    let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) };
-    assert!(fd >= 0, "pidfd_open: {}", std::io::Error::last_os_error());
-    // SAFETY: the descriptor is new, and nothing else owns it.
     let begun = now();
-    let pidfd = unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) };
+    let held = Held::child(child);
     loop {
         if let Some(status) = child.try_wait().expect("wait for a child") {
             return Some(status);
         }
-        let left_ms = limit.checked_sub(begun.elapsed())?.as_millis().try_into().unwrap_or(libc::c_int::MAX);
-        let mut exit = libc::pollfd { fd: pidfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: one valid entry, which outlives the call.
-        unsafe { libc::poll(&raw mut exit, 1, left_ms) };
+        let left = limit.checked_sub(begun.elapsed())?.try_into().ok();
+        let _ = rustix::event::poll(&mut [PollFd::new(&held, PollFlags::IN)], left.as_ref());
     }
 }
 
-/// Sends a signal to a process this test started.
+/// Sends a signal to a running process that this test started. Use [`Held`] for one that may have ended.
 #[expect(unsafe_code, reason = "kill(2)")]
 pub fn signal(pid: u32, number: libc::c_int) {
     // SAFETY: plain system call.
@@ -260,6 +256,17 @@ pub fn is_root() -> bool {
     unsafe { libc::geteuid() == 0 }
 }
 
+/// A command that does not run as root. Use it wherever a test runs commands or requests that nobody has chosen one by
+/// one, since the next of them might change the host.
+pub fn unprivileged(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    if is_root() {
+        command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]).arg("--clear-groups");
+    }
+    command.args(["--inh-caps=-all", "--no-new-privs", "--pdeathsig=keep"]).arg(program);
+    command
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,6 +283,12 @@ mod tests {
     #[should_panic(expected = "did not end within 0 s")]
     fn a_program_that_outlasts_its_limit_fails_the_test() {
         run(Command::new("sleep").arg("600"), Duration::from_millis(50));
+    }
+
+    #[test]
+    fn an_unprivileged_command_is_not_root_and_has_no_capabilities() {
+        let status = run(unprivileged("cat").arg("/proc/self/status"), HANGS).must_succeed("cat");
+        assert!(!status.contains("Uid:\t0\t") && status.contains("CapPrm:\t0000000000000000\n"), "{status}");
     }
 
     #[test]

@@ -97,6 +97,9 @@ mod tests {
     /// Else the gate would pass without any lint.
     #[test]
     fn clippy_compiles_tests_examples_and_build_scripts() {
+        if !std::process::Command::new("clippy-driver").arg("--version").output().is_ok_and(|it| it.status.success()) {
+            return cairn_testkit::skip("clippy is not installed");
+        }
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("a/examples")).unwrap();
         for (source, kind, is_linted) in [

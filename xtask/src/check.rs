@@ -6,6 +6,7 @@
 mod features;
 
 use crate::report::SYSTEM_TESTS;
+use crate::resources::Needs;
 use crate::{lints, steps};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,7 +24,7 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
         [flag, base] if flag == "--base" => base,
         _ => return crate::usage(),
     };
-    steps::task(root, "the check", || {
+    steps::task(root, "the check", Needs::GATE, || {
         let changed = changed_files(root, base)?;
         lints::quick(root)?;
         let Some(filter) = test_filter(root, &changed) else {

@@ -1,12 +1,13 @@
 //! `cargo xtask ci`, the gate: lints and every test that is not soak-only, at small sizes and with fixed seeds.
 
 use crate::budget::{self, Figures};
+use crate::resources::Needs;
 use crate::{build, integrations, lints, steps, web};
 use std::path::Path;
 use std::process::ExitCode;
 
 pub fn run(root: &Path) -> ExitCode {
-    steps::task(root, "the gate", || {
+    steps::task(root, "the gate", Needs::GATE, || {
         let calibration_ms = budget::calibrate_ms();
         lints::quick(root)?;
         let built = build::all(root)?;
@@ -25,7 +26,7 @@ pub fn run(root: &Path) -> ExitCode {
 
 /// `cargo xtask test`: the tests of the gate without the lints. `arguments` go to nextest.
 pub fn test(root: &Path, arguments: &[String]) -> ExitCode {
-    steps::task(root, "the tests", || {
+    steps::task(root, "the tests", Needs::GATE, || {
         build::all(root)?;
         steps::gate_tests(root, arguments)?.outcome
     })
@@ -34,7 +35,7 @@ pub fn test(root: &Path, arguments: &[String]) -> ExitCode {
 /// `cargo xtask reseed`: finds a new seed for each planted bug that its remembered seed no longer exposes, and updates
 /// `sim/planted-seeds.txt`. That only saves time, since the soak would search as well.
 pub fn reseed(root: &Path) -> ExitCode {
-    steps::task(root, "the search", || {
+    steps::task(root, "the search", Needs::GATE, || {
         build::compile(root)?;
         steps::run(std::process::Command::new(steps::built("examples/seeds")).args(["planted", "again", "--keep"]))
     })

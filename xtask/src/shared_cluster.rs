@@ -3,6 +3,7 @@
 
 use crate::steps::Outcome;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -18,8 +19,11 @@ pub struct SharedCluster {
 impl SharedCluster {
     /// Starts a cluster of the executable `cairn` and waits until it serves.
     pub fn start(cairn: &Path) -> Result<Self, String> {
-        let scratch = crate::scratch::dir().join(format!("cairn-test-shared-{}", std::process::id()));
-        std::fs::create_dir(&scratch).map_err(|error| format!("create {}: {error}", scratch.display()))?;
+        let parent = crate::resources::scratch_dir();
+        let mut builder = tempfile::Builder::new();
+        // Some tests use the mount as another user.
+        builder.prefix("cairn-test-shared-").permissions(PermissionsExt::from_mode(0o755));
+        let scratch = builder.tempdir_in(&parent).map_err(|error| format!("{}: {error}", parent.display()))?.keep();
         let first_port = cairn_testkit::reserve_ports(PORT_COUNT).to_string();
         let mut command = Command::new(cairn);
         command

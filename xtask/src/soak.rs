@@ -4,6 +4,7 @@ mod passes;
 mod shards;
 mod work;
 
+use crate::resources::Needs;
 use crate::steps::{self, Outcome};
 use passes::{Pass, Passes};
 use shards::{Shard, Work};
@@ -43,7 +44,7 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
     if options.is_listing {
         return steps::verdict("the list", || list(root, &options));
     }
-    steps::task(root, "the soak", || {
+    steps::task(root, "the soak", Needs::SOAK, || {
         let chosen = options.choose(root, &Passes::read(root)?)?;
         let commit = tested_commit(root);
         crate::build::all(root)?;

@@ -1,7 +1,8 @@
 //! The steps that the gate, the quick check and the soak have in common.
 
 use crate::hangs::HangLimits;
-use crate::scratch::SpaceNeeded;
+use crate::isolation;
+use crate::resources::Needs;
 use crate::shared_cluster::SharedCluster;
 use crate::target::{self, Target};
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ pub type Outcome = Result<(), String>;
 pub const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
+const TEST_THREADS: &str = "NEXTEST_TEST_THREADS";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 7;
 /// The same at full size, where tests wait less, and one with several clusters takes up to 8 GiB of disk.
@@ -115,9 +117,12 @@ pub fn run(command: &mut Command) -> Outcome {
     }
 }
 
-/// Runs a task that builds in the shared target directory. Prints the time of each step and the verdict, and returns
-/// the exit code.
-pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
+/// Runs a task that builds in the shared target directory, in [namespaces of its own](isolation). Prints the time of
+/// each step and the verdict, and returns the exit code.
+pub fn task(root: &Path, name: &str, needs: Needs, work: impl FnOnce() -> Outcome) -> ExitCode {
+    if !isolation::is_inside() {
+        return isolation::run_again_inside().unwrap_or_else(|why| verdict(name, || Err(why)));
+    }
     verdict(name, || {
         require_nextest()?;
         let started = now();
@@ -128,6 +133,7 @@ pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode
         }
         let claimed = Target::claim(&dir, root, &files);
         let _target = claimed.map_err(|error| format!("{}: {error}", dir.display()))?;
+        needs.check_before_build()?;
         crate::build::install_compiler(root)?;
         let outcome = work();
         println!("== the steps");
@@ -176,19 +182,19 @@ pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command
     command.arg("--config-file").arg(crate::order::config(root, limits)?);
     command.args(["--profile", profile]).current_dir(root);
     command.envs(ALLOCATOR);
-    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        command.arg(format!("--test-threads={}", test_threads(profile)?));
-    }
+    command.env(TEST_THREADS, test_threads(profile)?.to_string());
     Ok(command)
 }
 
-/// How many tests run at once, by the cores and the free disk space.
+/// How many tests run at once: what the user has set, or what the cores, the disk and the memory allow.
 fn test_threads(profile: &str) -> Result<usize, String> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    match profile {
-        "soak" => SpaceNeeded::SOAK.limit_threads(cores + WAITING_SOAK_TESTS),
-        _ => SpaceNeeded::GATE.limit_threads(cores + WAITING_TESTS),
+    let needs = if profile == "soak" { Needs::SOAK } else { Needs::GATE };
+    if let Ok(text) = std::env::var(TEST_THREADS) {
+        let threads = text.parse().map_err(|_| format!("{TEST_THREADS} must be a number, not {text:?}"))?;
+        return needs.check(threads).map(|()| threads);
     }
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    needs.limit_threads(cores + if profile == "soak" { WAITING_SOAK_TESTS } else { WAITING_TESTS })
 }
 
 /// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.

@@ -1,18 +1,17 @@
 //! The command line as a whole: its help, the five verbs of each noun, tables, and `-o json`.
 
-use cairn_tests::cluster::{Cluster, scratch};
+use cairn_tests::cluster::{Cluster, unprivileged_scratch};
 use cairn_tests::process::{self, HANGS, Outcome};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::process::Command;
 
 /// Commands that would work on this host, or run on, without a cluster. They are only given a wrong option.
 const NEED_NO_CLUSTER: &str = "bench, completions, csi, discover, disk, drive, ha join, ha supervisor, make-report, \
     mount, msm serve, node, preflight, quickstart, snapshot send, volume attach, volume detach";
 
-/// Runs a line on a host that knows no cluster.
+/// Runs a line without privileges, on a host that knows no cluster.
 fn alone(dir: &Path, line: &str) -> Outcome {
-    let mut command = Command::new(process::binary());
+    let mut command = process::unprivileged(process::binary());
     command.args(line.split_whitespace()).current_dir(dir).env("CAIRN_CONFIG_DIR", dir.join("etc"));
     command.env_remove("CAIRN_CLUSTER").env("CAIRN_DISCOVERY", "off").env("NO_COLOR", "1");
     process::run(&mut command, HANGS)
@@ -58,7 +57,7 @@ fn required_words(usage: &str) -> String {
 
 #[test]
 fn the_help_is_short_and_names_every_command() {
-    let scratch = scratch();
+    let scratch = unprivileged_scratch();
     let done = |line: &str| alone(scratch.path(), line).must_succeed(line);
     let help = done("--help");
     let all = done("help --all");
@@ -76,7 +75,7 @@ fn the_help_is_short_and_names_every_command() {
 
 #[test]
 fn every_command_prints_one_json_value_when_it_fails() {
-    let scratch = scratch();
+    let scratch = unprivileged_scratch();
     let all = leaves(scratch.path(), "");
     let mut have_run = 0;
     for (path, usage) in &all {
@@ -99,7 +98,7 @@ fn every_command_prints_one_json_value_when_it_fails() {
 
 #[test]
 fn usage_errors_and_text_become_json_and_data_stays() {
-    let scratch = scratch();
+    let scratch = unprivileged_scratch();
     let run = |line: &str| alone(scratch.path(), line);
     let text = run("volume nothing");
     for option in ["-o json", "-ojson", "-o=json", "--output json", "--output=json"] {

@@ -2,7 +2,7 @@
 
 use crate::by_hand::{Node, PASSWORD, active, first_mds, free_addrs};
 use cairn_tests::cluster::{quickstart, scratch};
-use cairn_tests::process::{self, HANGS, poll, run};
+use cairn_tests::process::{self, HANGS, NOBODY, poll, run};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -135,7 +135,6 @@ fn quickstart_numbers_its_servers_knows_its_health_and_reports_failures_at_once(
 
 #[test]
 fn an_unprivileged_quickstart_continues_without_the_mount() {
-    const NOBODY: u32 = 65534;
     let is_open_to_all = |meta: std::fs::Metadata| meta.permissions().mode() & 0o006 == 0o006;
     if !process::is_root() || Path::new("/dev/fuse").metadata().is_ok_and(is_open_to_all) {
         return process::skip("needs root, and a /dev/fuse that other users cannot open");

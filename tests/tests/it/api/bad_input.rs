@@ -95,10 +95,11 @@ fn schemathesis_finds_no_server_error() {
     if !hosts::available(Fabric::Switch) {
         return;
     }
-    // No generated address can be reached from here, even by an operation that the lists below lack.
+    // No generated address can be reached from here, and no drive or file of the host be changed, even by an operation
+    // that the lists below lack.
     let network = Network::new(Fabric::Switch, &["alone"]).expect("make a network");
     network.hosts()[0].enter().expect("enter the host");
-    let cluster = Cluster::start(10 * HANGS);
+    let cluster = Cluster::start_unprivileged(10 * HANGS);
     let api = Api::of(&cluster);
     let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read the token");
     let mut command = cluster.command("schemathesis");

@@ -7,6 +7,7 @@ mod slow_link;
 mod slow_witness;
 
 use super::{Daemon, MIB, Site, Sites};
+use cairn_tests::held::Held;
 use cairn_tests::hosts::{self, Fabric, Host, Loss, Network};
 use cairn_tests::process::{self, HANGS, Outcome, poll};
 use cairn_tests::stamped::{self, Model, StopGuard};
@@ -45,8 +46,8 @@ impl Site<'_> {
     fn signal_all(&self, signal: libc::c_int) {
         for line in read(self.dir.join("pids")).lines().filter(|line| !line.starts_with("msm")) {
             let pid = line.split_whitespace().nth(1).and_then(|pid| pid.parse().ok()).expect("a process id");
-            if process::is_alive(pid) {
-                process::signal(pid, signal);
+            if let Some(held) = Held::working_in(&self.root, pid) {
+                held.signal(signal);
             }
         }
     }

@@ -62,7 +62,7 @@ fn a_set_up_that_is_run_again_changes_nothing() {
         second.must_succeed(&line);
         assert_eq!(before.map(|_| count()), before, "{line}");
     }
-    let leaves = crate::command_line::leaves(scene.dir.path(), "");
+    let leaves = crate::command_line::leaves(cairn_tests::cluster::unprivileged_scratch().path(), "");
     assert_eq!(leaves.iter().filter_map(|(path, _)| path.strip_suffix(" create")).collect::<BTreeSet<_>>(), nouns);
     assert_eq!(scene.json("volume create v 2M --if-not-exists")["size"], 1 << 20);
     assert_eq!(scene.error("snapshot create --group v w s --if-not-exists").0, "exists");

@@ -311,9 +311,8 @@ fn the_thread_pool_drops_a_completion_that_arrives_after_the_timeout() {
 
 #[test]
 fn a_file_in_memory_keeps_the_contract() {
-    if let Ok(dir) = tempfile::tempdir_in("/dev/shm") {
-        conformance(ring_over, DiskOptions::default(), &dir.path().join("disk"));
-    }
+    let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return cairn_testkit::skip("/dev/shm is not writable") };
+    conformance(ring_over, DiskOptions::default(), &dir.path().join("disk"));
 }
 
 #[test]
