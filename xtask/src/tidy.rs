@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+const CODE_MAP: &str = "ARCHITECTURE.md";
 /// Longest line, in characters.
 const COLUMNS_MAX: usize = 120;
 
@@ -31,7 +32,12 @@ pub fn check(root: &Path) -> Vec<String> {
         }
     }
     let manifests = crate::tracked(root, "Cargo.toml");
+    let code_map = std::fs::read_to_string(root.join(CODE_MAP)).unwrap_or_default();
     for path in manifests.iter().filter(|path| path.starts_with("crates")) {
+        let dir = path.parent().expect("a manifest is in a directory").display();
+        if !code_map.contains(&format!("`{dir}`")) {
+            problems.push(format!("{CODE_MAP}: the table of crates lacks `{dir}`"));
+        }
         let text = std::fs::read_to_string(root.join(path)).unwrap_or_default();
         if !text.contains("[lints]\nworkspace = true") {
             problems.push(format!("{}: does not take the lints of the workspace", path.display()));
