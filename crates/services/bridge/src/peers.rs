@@ -5,7 +5,7 @@ pub(crate) use cairn_peer::peers::{Identity, PEERS, Peer, all, name_of, peer_key
 use crate::moves;
 use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
-use crate::net::tls::{RELEASE, sha256};
+use crate::net::tls::sha256;
 use crate::site::Site;
 use cairn_admin::access::{hex, unhex};
 use cairn_admin::arrivals::{Origin, Remedy};
@@ -28,6 +28,8 @@ use utoipa::ToSchema;
 const STATES: &str = "bridge/state/";
 const INVITATIONS: &str = "bridge/invitation/";
 const TOKEN_PREFIX: &str = "cairn-peer-";
+/// The release that introduced the format of invitations. A bridge refuses one that names another.
+const TOKEN_RELEASE: &str = "0.2";
 const PEERS_MAX: usize = 63;
 /// Each step of a probe may take this long. A whole probe needs several round trips.
 const PROBE_STEP_TIME_MAX: Duration = Duration::from_secs(5);
@@ -254,7 +256,7 @@ impl Site {
     }
 
     /// The open invitation with this secret.
-    pub(crate) async fn invitation(&self, secret: &str) -> Result<Stored<Invitation>> {
+    async fn invitation(&self, secret: &str) -> Result<Stored<Invitation>> {
         let invitation = self.store.get::<Invitation>(&format!("{INVITATIONS}{}", sha256(secret.as_bytes()))).await?;
         let spent = || Error::Forbidden("the token was used already or has expired; ask for a new one".to_owned());
         invitation.filter(|it| wall() < it.value.expires_ns).ok_or_else(spent)
@@ -328,7 +330,7 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
     let batch = expired.fold(Batch::new(), |batch, it| batch.delete(&it.key));
     site.store.commit(batch.put(format!("{INVITATIONS}{}", sha256(secret.as_bytes())), &invitation)).await?;
     let token = Token {
-        release: RELEASE.to_owned(),
+        release: TOKEN_RELEASE.to_owned(),
         name: site.name().await?,
         fingerprint: identity.key()?.fingerprint(),
         addresses: identity.addresses,
@@ -350,7 +352,7 @@ fn parse_token(text: &str) -> Result<Token> {
     let token = text.strip_prefix(TOKEN_PREFIX).and_then(unhex).and_then(|it| serde_json::from_slice(&it).ok());
     let token: Option<Token> = token.filter(|token: &Token| token.addresses.len() <= ADDRESSES_MAX);
     let token = token.ok_or_else(|| Error::Invalid("this is not a whole token from `cairn peer invite`".to_owned()))?;
-    if token.release != RELEASE {
+    if token.release != TOKEN_RELEASE {
         return Err(Error::Refused(format!(
             "that cluster runs release {} or later; upgrade this one first",
             token.release
@@ -374,7 +376,6 @@ pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
     }
     let key = Identity::read(&site.store).await?.key()?;
     let mut link = Link::connect(&key, &name, &token.fingerprint, &token.addresses, IfBusy::Wait).await?;
-    crate::net::release::check(&link, &key, &name, &token.fingerprint, &token.addresses).await?;
     let join = Request::Join { secret: token.secret, cluster: site.introduction().await? };
     let cluster = expect_reply!(link.call(&join).await?, Reply::Cluster(it) => it)?;
     cluster.check()?;
@@ -456,8 +457,8 @@ mod tests {
             format!("{TOKEN_PREFIX}\n {}", hex(format!(r#"{{"release":"{release}",{json}"#).as_bytes()))
         };
         let error = |text: &str| parse_token(text).err().map(|error| error.to_string());
-        assert_eq!(error(&text(RELEASE)), None);
+        assert_eq!(error(&text(TOKEN_RELEASE)), None);
         assert!(error(&text("9.9")).unwrap().contains("runs release 9.9"));
-        assert!(error(&text(RELEASE)[..60]).unwrap().contains("not a whole token"));
+        assert!(error(&text(TOKEN_RELEASE)[..60]).unwrap().contains("not a whole token"));
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::net::link::{IfBusy, Link};
 use crate::net::message::Introduction;
-use crate::net::release;
 use crate::net::tls::Key;
 use crate::site::{Site, unavailable};
 pub use cairn_records::peers::{PEERS, Peer, peer_key};
@@ -110,9 +109,7 @@ impl Site {
 
     pub async fn connect_with(&self, peer: &Peer, if_busy: IfBusy) -> Result<Link> {
         let key = Identity::read(&self.store).await?.key()?;
-        let link = Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses, if_busy).await?;
-        release::check(&link, &key, &peer.name, &peer.fingerprint, &peer.addresses).await?;
-        Ok(link)
+        Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses, if_busy).await
     }
 
     /// Connects to the active bridge of this cluster.

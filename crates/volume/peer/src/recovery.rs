@@ -18,7 +18,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Of an order that a bridge has got. Release 0.5.0 leaves `whole` out when it is false.
+    /// Of an order that a bridge has got. Its sender has filled in the default of `whole`.
     pub fn of(alone: bool, whole: Option<bool>) -> Self {
         match (alone, whole) {
             (true, _) => Self::Named,

@@ -56,7 +56,8 @@ pub struct Sibling {
     pub peer: String,
     pub schedule: Schedule,
     pub rule: Option<String>,
-    /// Always false, but release 0.5.0 requires the field.
+    /// Always false. Release 0.6.0 requires the field.
+    #[serde(default)]
     pub is_pinned: bool,
 }
 

@@ -200,7 +200,7 @@ impl Bridge {
             self.site.save_one(forget_ended(&old, &new), &mut new).await?;
         }
         let mut state = self.state(&new).await?;
-        state.takes_rest = purpose == Purpose::Move && self.site.cluster.knows_arrivals().await?;
+        state.takes_rest = purpose == Purpose::Move;
         if let Some(succession) = &volume.succession {
             state.mates = Box::pin(self.mates(&new)).await?;
             if let Some(tag) = succession.rule.as_ref().filter(|_| new.home.as_ref() == Some(&peer.fingerprint)) {

@@ -100,7 +100,7 @@ impl Bridge {
         let mut link = claim.yielding(site.connect(peer)).await?;
         let mut sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
         sender.flow.set_limit(record.bandwidth_limit);
-        let may_lend = sender.remote.takes_rest && site.cluster.knows_arrivals().await?;
+        let may_lend = sender.remote.takes_rest;
         let mut rate = 0;
         let mut last_sent = u64::MAX;
         for pass in 0..=PASSES_MAX {

@@ -4,9 +4,7 @@ use super::Bridge;
 use crate::mirror::message::Action;
 use crate::net::link::{CONNECT_TIME_MAX, LIMITS, Link, STRANGER_LIMITS};
 use crate::net::message::{Failure, Order, Reply, Request};
-use crate::net::release;
 use crate::net::socket::{Listener, Socket};
-use crate::net::tls::Key;
 use crate::peers::{Identity, Peer, peer_key};
 use crate::site::unavailable;
 use cairn_admin::{Error, Result};
@@ -66,15 +64,8 @@ impl Bridge {
             timeout(CONNECT_TIME_MAX, Link::accept(acceptor, socket)).await.map_err(|_| too_slow())??;
         let key = Identity::read(&self.site.store).await?.key()?;
         let is_home = key.fingerprint() == fingerprint;
-        if !is_home {
-            let Some(peer) = self.site.store.get::<Peer>(&peer_key(&fingerprint)).await? else {
-                return self.greet_stranger(link, &key, &fingerprint).await;
-            };
-            let Peer { name, addresses, .. } = peer.value;
-            if let Err(error) = release::check(&link, &key, &name, &fingerprint, &addresses).await {
-                timeout(CONNECT_TIME_MAX, link.reader.read::<IgnoredAny>(LIMITS)).await.map_err(|_| too_slow())??;
-                return link.writer.send(&reply_of(Err(error))).await;
-            }
+        if !is_home && self.site.store.get::<Peer>(&peer_key(&fingerprint)).await?.is_none() {
+            return self.greet_stranger(link, &fingerprint).await;
         }
         let mut revoked = std::pin::pin!(self.revoked(&fingerprint));
         loop {
@@ -106,15 +97,11 @@ impl Bridge {
     }
 
     /// An unknown cluster may only join.
-    async fn greet_stranger(&self, mut link: Link, key: &Key, fingerprint: &str) -> Result<()> {
+    async fn greet_stranger(&self, mut link: Link, fingerprint: &str) -> Result<()> {
         let (request, _) =
             timeout(CONNECT_TIME_MAX, link.reader.read(STRANGER_LIMITS)).await.map_err(|_| too_slow())??;
         let admitted = async {
             let Request::Join { secret, cluster } = request else { return Err(not_a_peer()) };
-            // Only a cluster with an invitation makes this one connect to its addresses.
-            self.site.invitation(&secret).await?;
-            cluster.check()?;
-            release::check(&link, key, &cluster.name, fingerprint, &cluster.addresses).await?;
             self.site.admit(fingerprint, &secret, cluster).await
         };
         let outcome = admitted.await;

@@ -90,7 +90,8 @@ pub enum MirrorReply {
     Linked {
         dirty: DirtyMap,
         witness: Option<String>,
-        /// Always true, which release 0.5.0 requires.
+        /// Always true. Release 0.6.0 requires the field.
+        #[serde(default)]
         has_checksums: bool,
         /// It awaits the rest of its first copy.
         #[serde(default)]

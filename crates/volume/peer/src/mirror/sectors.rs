@@ -54,7 +54,7 @@ fn check_same(info: &VolumeInfo, known: Option<&str>, size: &str) -> Result<()> 
     }
 }
 
-/// The sector size of the other side. A bridge of release 0.5.0 names none.
+/// The sector size of the other side, if it has one.
 async fn ask(site: &Site, pair: &Pair, proposal: Option<&str>) -> Result<Option<&'static str>> {
     let mut request = pair.request(Action::Inspect);
     if let Request::Mirror(request) = &mut request {

@@ -3,7 +3,7 @@
 use super::heartbeat::SILENCE_MAX;
 use super::message::{Reply, Request};
 use super::socket::{self, Socket, Stream};
-use super::tls::{Key, RELEASE, STATED_PROTOCOL, sha256};
+use super::tls::{Key, OLDEST_RELEASE, sha256};
 use crate::site::unavailable;
 use cairn_env::{Buf, BufMut};
 use cairn_env_real::clock::monotonic;
@@ -152,14 +152,15 @@ pub struct Link {
     pub writer: Writer,
     /// Begins the message of each error that the other side reports.
     origin: String,
-    /// Both sides have named [`STATED_PROTOCOL`] in the handshake.
-    pub(super) has_stated_release: bool,
 }
 
 fn explain(error: &io::Error, mismatch: &str) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
-            format!("it runs another release, which does not speak the protocol of {RELEASE}")
+            format!(
+                "it runs a release before {OLDEST_RELEASE}, or one that is too new for this one; upgrade the older \
+                 side (guide: upgrades.md)"
+            )
         }
         Some(rustls::Error::InvalidCertificate(_)) => mismatch.to_owned(),
         _ => error.to_string(),
@@ -167,19 +168,14 @@ fn explain(error: &io::Error, mismatch: &str) -> String {
 }
 
 impl Link {
-    fn new(stream: Socket, has_stated_release: bool) -> Self {
+    fn new(stream: Socket) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let reader = Reader {
             stream: BufReader::with_capacity(BUFFER_SIZE, reader),
             expects_heartbeats: false,
             received: Arc::default(),
         };
-        Self {
-            reader,
-            writer: Writer(BufWriter::with_capacity(BUFFER_SIZE, writer)),
-            origin: String::new(),
-            has_stated_release,
-        }
+        Self { reader, writer: Writer(BufWriter::with_capacity(BUFFER_SIZE, writer)), origin: String::new() }
     }
 
     /// Connects to whichever address first proves the key with this fingerprint. `name` is for messages.
@@ -227,8 +223,7 @@ impl Link {
         }
         let first = futures::future::select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
         let (stream, _) = first?;
-        let has_stated_release = stream.get_ref().1.alpn_protocol() == Some(STATED_PROTOCOL);
-        Ok(Self::new(Box::new(stream), has_stated_release))
+        Ok(Self::new(Box::new(stream)))
     }
 
     /// Completes the handshake, and returns the fingerprint of the key that the client has proven.
@@ -240,8 +235,7 @@ impl Link {
     pub fn accepted(stream: tokio_rustls::server::TlsStream<impl Stream + 'static>) -> Result<(Self, String)> {
         let key = stream.get_ref().1.peer_certificates().and_then(|keys| keys.first());
         let fingerprint = sha256(key.ok_or_else(|| Error::Forbidden("the client has no key".to_owned()))?);
-        let has_stated_release = stream.get_ref().1.alpn_protocol() == Some(STATED_PROTOCOL);
-        Ok((Self::new(Box::new(stream), has_stated_release), fingerprint))
+        Ok((Self::new(Box::new(stream)), fingerprint))
     }
 
     /// Waits for a reply, however long it takes.
@@ -270,6 +264,10 @@ impl Link {
 mod tests {
     use super::*;
 
+    fn bridge_key() -> Key {
+        Key::of_bridge(&Key::generate()).unwrap()
+    }
+
     /// The fingerprint that the server saw, or the client's error.
     async fn connect(server: &Key, client: &Key, expected: &Key) -> Result<String, String> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -282,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_command_waits_for_a_bridge_that_is_too_busy_for_the_first_handshake() {
-        let [server, client] = [(); 2].map(|()| Key::parse(&Key::generate(), RELEASE).unwrap());
+        let [server, client] = [bridge_key(), bridge_key()];
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [listener.local_addr().unwrap().to_string()];
         let pin = server.fingerprint();
@@ -295,15 +293,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_sides_prove_their_keys_and_their_release() {
-        let key = |release| Key::parse(&Key::generate(), release).unwrap();
-        let server = key(RELEASE);
-        let client = key(RELEASE);
+    async fn both_sides_prove_their_keys() {
+        let server = bridge_key();
+        let client = bridge_key();
         assert_eq!(connect(&server, &client, &server).await, Ok(client.fingerprint()));
-        let error = connect(&server, &client, &key(RELEASE)).await.unwrap_err();
+        let error = connect(&server, &client, &bridge_key()).await.unwrap_err();
         assert!(error.contains("belongs to another cluster"), "{error}");
-        let other = key("9.9");
-        let error = connect(&other, &client, &other).await.unwrap_err();
-        assert!(error.contains("runs another release"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_bridge_works_with_adjacent_releases_in_both_directions_and_refuses_others() {
+        let ours = bridge_key();
+        for adjacent in [["0.6", "0.2"], ["0.8", "0.7"]] {
+            let theirs = Key::offering(&adjacent);
+            assert_eq!(connect(&theirs, &ours, &theirs).await, Ok(ours.fingerprint()));
+            assert_eq!(connect(&ours, &theirs, &ours).await, Ok(theirs.fingerprint()));
+        }
+        for distant in ["0.2", "9.9"] {
+            let theirs = Key::offering(&[distant]);
+            let error = connect(&theirs, &ours, &theirs).await.unwrap_err();
+            assert!(error.contains("runs a release before 0.6") && error.contains("upgrade"), "{error}");
+            assert!(connect(&ours, &theirs, &ours).await.is_err());
+        }
     }
 }

@@ -39,7 +39,7 @@ pub struct Description {
     pub settings: Settings,
     #[serde(default, skip_serializing_if = "Qos::is_empty")]
     pub qos: Qos,
-    /// It is not in `qos`, where a peer of release 0.5.0 would refuse it.
+    /// It is not in `qos`, because a peer of release 0.6.0 reads it here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_compressed: bool,
     pub tags: BTreeMap<String, String>,
@@ -71,7 +71,8 @@ pub struct VolumeState {
     pub is_in_use: bool,
     /// The snapshot at which it was promoted by force.
     pub forked_at: Option<String>,
-    /// Always true, which release 0.5.0 requires.
+    /// Always true. Release 0.6.0 requires the field.
+    #[serde(default)]
     pub knows_succession: bool,
     /// In the reply to `Inspect`: the volumes of a primary's group that are not sent to the caller.
     #[serde(default)]
@@ -359,10 +360,7 @@ impl Failure {
             Self::Invalid(text) => Error::Invalid(from(text)),
             Self::NotFound(text) => Error::NotFound(from(text)),
             Self::Exists(text) => Error::Exists(from(text)),
-            Self::Refused(text) => {
-                let text = from(text);
-                split_in(&text).map_or(Error::Refused(text), Error::WouldSplit)
-            }
+            Self::Refused(text) => Error::Refused(from(text)),
             Self::WouldSplit(split) => Error::WouldSplit(Split { origin: from(split.origin), ..split }),
             Self::InUse(text) => Error::Used(from(text)),
             Self::Forbidden(text) => Error::Forbidden(from(text)),
@@ -371,25 +369,15 @@ impl Failure {
     }
 }
 
-/// Release 0.5.0 sends this refusal to its peers only as text.
-fn split_in(refusal: &str) -> Option<Split> {
-    let finding = refusal.strip_suffix("; replicate that too, or agree to leave it")?;
-    let (origin, volumes) = finding.split_once("a part of the virtual machine would stay behind: ")?;
-    Some(Split { origin: origin.to_owned(), volumes: volumes.split(", ").map(str::to_owned).collect() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_refusal_to_split_a_machine_arrives_with_its_fields_in_both_forms() {
+    fn the_refusal_to_split_a_machine_arrives_with_its_fields() {
         let split = Split { origin: String::new(), volumes: vec!["swap".to_owned(), "2 other volumes".to_owned()] };
-        let text = "a part of the virtual machine would stay behind: swap, 2 other volumes; replicate that too, or \
-                    agree to leave it";
-        for failure in [Failure::Refused(text.to_owned()), Failure::of(&Error::WouldSplit(split.clone()))] {
-            let Error::WouldSplit(found) = failure.into_error("cluster b: ") else { panic!("it has no fields") };
-            assert_eq!(found, Split { origin: "cluster b: ".to_owned(), ..split.clone() });
-        }
+        let failure = Failure::of(&Error::WouldSplit(split.clone()));
+        let Error::WouldSplit(found) = failure.into_error("cluster b: ") else { panic!("it has no fields") };
+        assert_eq!(found, Split { origin: "cluster b: ".to_owned(), ..split });
     }
 }

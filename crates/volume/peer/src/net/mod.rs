@@ -4,7 +4,6 @@ pub mod heartbeat;
 pub mod link;
 pub mod message;
 pub mod meter;
-pub mod release;
 pub mod share;
 pub mod socket;
 pub mod tls;

@@ -7,11 +7,13 @@ use cairn_types::hex::{decode as unhex, encode as hex};
 use std::sync::Arc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// The release that introduced the protocol between bridges. Clusters work together when these are equal, so it changes
-/// only when a release can no longer talk to the one before.
-pub const RELEASE: &str = "0.2";
-/// Bridges prefer this name for that protocol, and so state that they are no older than this release.
-pub(super) const STATED_PROTOCOL: &[u8] = b"cairn-bridge/0.6";
+/// The releases whose bridges this one works with, its own first. Each is the name of a protocol in the handshake.
+const BRIDGE_RELEASES: [&str; 2] = ["0.7", OLDEST_RELEASE];
+pub(super) const OLDEST_RELEASE: &str = "0.6";
+
+fn protocol(version: &str) -> Vec<u8> {
+    format!("cairn-bridge/{version}").into_bytes()
+}
 
 pub fn sha256(bytes: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
@@ -35,17 +37,22 @@ impl Key {
         format!("3051020101300506032b657004220420{}812100{}", hex(&seed), hex(public.as_ref()))
     }
 
-    pub fn parse(text: &str, release: &str) -> Result<Self> {
+    pub fn parse(text: &str, version: &str) -> Result<Self> {
         let damaged = || Error::Refused("the stored key of the bridge is damaged".to_owned());
         let pair = unhex(text).and_then(KeyPair::from_pkcs8).ok_or_else(damaged)?;
-        Ok(Self { pair, protocols: vec![format!("cairn-bridge/{release}").into_bytes()] })
+        Ok(Self { pair, protocols: vec![protocol(version)] })
     }
 
-    /// The key of a bridge, which states its release to those that understand it.
+    /// The key of a bridge. A handshake with a bridge of too old a release fails.
     pub fn of_bridge(text: &str) -> Result<Self> {
-        let mut key = Self::parse(text, RELEASE)?;
-        key.protocols.insert(0, STATED_PROTOCOL.to_vec());
-        Ok(key)
+        Ok(Self { protocols: BRIDGE_RELEASES.map(protocol).into(), ..Self::parse(text, OLDEST_RELEASE)? })
+    }
+
+    /// A new key that offers these protocols, as the bridge of another release does.
+    #[cfg(test)]
+    pub(super) fn offering(versions: &[&str]) -> Self {
+        let protocols = versions.iter().copied().map(protocol).collect();
+        Self { protocols, ..Self::of_bridge(&Self::generate()).unwrap() }
     }
 
     pub fn fingerprint(&self) -> String {
