@@ -63,7 +63,7 @@ impl<'a> Changes<'a> {
         while let Some((number, mut changes)) = self.next_page().await? {
             let mut page = tree.page(uploader, number).await?;
             page.move_sparse(&mut changes);
-            let mut sent = futures::stream::iter(plan(&page, changes, uploader.shares))
+            let mut sent = futures::stream::iter(plan(&page, changes))
                 .map(|updates| send_object(read, uploader, updates))
                 .buffered(width);
             let mut is_stored = true;
@@ -127,7 +127,7 @@ struct Update {
 }
 
 /// The updates of a page in ascending order, grouped by the object that gets their blocks.
-fn plan(page: &Page, changes: BTreeMap<u64, Change>, shares: bool) -> Vec<Vec<Update>> {
+fn plan(page: &Page, changes: BTreeMap<u64, Change>) -> Vec<Vec<Update>> {
     let mut objects = Vec::<Vec<Update>>::new();
     for (segment, change) in changes {
         let mut parts = page.0.get(&segment).cloned().unwrap_or_default();
@@ -136,7 +136,7 @@ fn plan(page: &Page, changes: BTreeMap<u64, Change>, shares: bool) -> Vec<Vec<Up
         let fits = |object: &&mut Vec<Update>| {
             let total = object.iter().map(|it| it.send.count()).sum::<usize>() + send.count();
             let are_small = object[0].send.count().max(send.count()) <= SHARED_BLOCKS_MAX;
-            shares && are_small && total <= Share::TOTAL_MAX && object[0].segment / SHARED_SPAN == segment / SHARED_SPAN
+            are_small && total <= Share::TOTAL_MAX && object[0].segment / SHARED_SPAN == segment / SHARED_SPAN
         };
         match objects.last_mut().filter(fits) {
             Some(object) => object.push(update),

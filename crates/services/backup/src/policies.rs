@@ -75,8 +75,8 @@ pub struct BackupPolicy {
     pub freeze: bool,
 }
 
-/// A policy as it is stored, and as release 0.5.0 reads it. There `all` stands for the volumes, and everything is
-/// written as all volumes, all buckets and the directory `/`.
+/// A policy as every release stores it. There `all` stands for the volumes, and everything is written as
+/// all volumes, all buckets and the directory `/`.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct PolicyRecord(BackupPolicy);

@@ -1,18 +1,14 @@
 //! Builds the tree of a new backup from that of its base, and walks the tree of a finished one.
 
 use crate::Result;
-use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE, SHARING_VERSION, Share};
+use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE, Share};
 use crate::objects::{Class, Objects};
-use cairn_admin::Local;
-use cairn_types::{BLOCK_SIZE, Level, Timestamp};
-use cairn_wire::mds::ask;
+use cairn_types::{BLOCK_SIZE, Timestamp};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::cell::Cell;
 
 /// Pages that are read ahead.
 pub(crate) const PAGES_AHEAD_MAX: usize = 4;
-/// From this level on, every agent reads the backups of [`SHARING_VERSION`].
-const SHARING_LEVEL: Level = Level(7);
 
 /// Writes the objects of one attempt at one backup.
 pub(crate) struct Uploader {
@@ -22,24 +18,12 @@ pub(crate) struct Uploader {
     next: Cell<u64>,
     /// Bytes stored, with those of earlier attempts.
     pub sent: Cell<u64>,
-    /// Whether the few blocks of several segments may go into one object.
-    pub shares: bool,
 }
 
 impl Uploader {
     pub fn new(objects: Objects, time: Timestamp, sent: u64) -> Self {
         let first = u64::from(u32::from_le_bytes(cairn_env_real::random_bytes())) << 32;
-        Self { objects, time, next: Cell::new(first), sent: Cell::new(sent), shares: false }
-    }
-
-    /// Lets it share objects, unless the cluster is being upgraded.
-    pub async fn sharing(self, local: &Local) -> Result<Self> {
-        Ok(Self { shares: local.cluster.ask(ask::Levels).await?.cluster >= SHARING_LEVEL, ..self })
-    }
-
-    /// The version of its manifest, which would be `unshared` otherwise.
-    pub fn version(&self, unshared: u32) -> u32 {
-        if self.shares { SHARING_VERSION } else { unshared }
+        Self { objects, time, next: Cell::new(first), sent: Cell::new(sent) }
     }
 
     pub async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {

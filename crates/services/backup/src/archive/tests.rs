@@ -204,10 +204,12 @@ fn the_deletion_of_a_backup_frees_what_only_it_needs_and_harms_no_other() {
 
 #[test]
 fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file() {
+    // Runs of this size do not share an object, so a checkpoint can follow each.
+    const RUN_SIZE: usize = 256 << 10;
     with_target(async |target| {
-        let mut input = Input { is_unshared: true, ..Input::directory() };
+        let mut input = Input::directory();
         let mut sparse = file(Vec::new());
-        sparse.runs = Vec::from_iter((0..4).map(|index| (index * 5 * MIB as u64, noise(index, 4096))));
+        sparse.runs = Vec::from_iter((0..4).map(|index| (index * 5 * MIB as u64, noise(index, RUN_SIZE))));
         sparse.size = 20 * MIB as u64;
         let expected = sparse.bytes(0..sparse.size);
         input.add(ROOT, b"sparse", 100, sparse);
@@ -217,13 +219,13 @@ fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file()
         assert!(target.build(draft.clone(), None, &input, &notes).await.is_err());
         input.read.set(0);
         let backup = target.build(draft, None, &input, &notes).await.unwrap();
-        assert_eq!(input.read.get(), 3 * 4096 + 5);
+        assert_eq!(input.read.get(), 3 * RUN_SIZE as u64 + 5);
         let output = Output::default();
         let notes = Notes::failing_after(2);
         assert!(target.restore_to(&backup, &output, &notes, false).await.is_err());
-        assert_eq!(output.written.replace(0), 5 + 2 * 4096);
+        assert_eq!(output.written.replace(0), 5 + 2 * RUN_SIZE);
         target.restore_to(&backup, &output, &notes, false).await.unwrap();
-        assert_eq!(output.written.get(), 3 * 4096);
+        assert_eq!(output.written.get(), 3 * RUN_SIZE);
         assert!(output.files.borrow()[&100] == expected && output.files.borrow()[&101] == b"small");
     });
 }

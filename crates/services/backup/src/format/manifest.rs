@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The version of a target, and of the backups of volumes and of the metadata.
+/// The version of a target, of the backups of the metadata, and of old backups of volumes.
 pub(crate) const VERSION: u32 = 1;
-/// The version of the backups of directories and buckets.
+/// The version of old backups of directories and buckets.
 const ARCHIVE_VERSION: u32 = 2;
 /// The version of those that have left something out. An earlier release must not take them for whole ones.
 const PARTIAL_VERSION: u32 = 3;
-/// The version of any backup in whose index segments may share an object.
+/// The version of new backups of volumes, directories and buckets. In their index, segments may share an object.
 pub(crate) const SHARING_VERSION: u32 = 4;
 const SUFFIX: &str = ".manifest";
 const PROTECTION_SUFFIX: &str = ".protected";
@@ -48,7 +48,7 @@ impl SourceKind {
         }
     }
 
-    /// The version of its manifests.
+    /// The version of its manifests before [`SHARING_VERSION`].
     pub fn version(self) -> u32 {
         if self.is_volume() { VERSION } else { ARCHIVE_VERSION }
     }
@@ -194,8 +194,8 @@ fn is_zero(count: &u64) -> bool {
 }
 
 impl ArchiveRecord {
-    /// The version of its manifest.
-    pub fn version(&self) -> u32 {
+    /// The version of its manifest before [`SHARING_VERSION`].
+    fn version(&self) -> u32 {
         if self.left_out > 0 { PARTIAL_VERSION } else { ARCHIVE_VERSION }
     }
 }

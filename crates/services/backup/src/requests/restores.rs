@@ -203,9 +203,6 @@ pub(crate) async fn restore_named(
     names: &LaterNames,
 ) -> Result<Restoring> {
     new.check()?;
-    if new.live || new.into.is_some() {
-        cairn_admin::arrivals::check_level(&local.cluster).await?;
-    }
     let Everything { backups: mut chosen, skipped, mut warnings } = new.choose(local, target, names).await?;
     // Its deletion may have been a part of the disaster.
     for Manifest { name, id, .. } in chosen.iter().filter(|backup| names.lacks(backup)) {

@@ -183,7 +183,7 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
     // Asking for both would be refused, and the data matters more than its size.
     let is_encrypted = stored.encryption_key.is_some() || root_has("encryption");
     let is_compressed = wanted.take_compression().is_some_and(Compression::is_on) && !is_encrypted;
-    // A cluster that is not finalized refuses the setting, even as `none`.
+    // `none` is needed only against a setting that the volume would inherit.
     let compression = (is_compressed || inherits_compression).then_some(Compression::when(is_compressed));
     change.tags = wanted.with_compression(compression).to_tags();
     Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)

@@ -4,7 +4,7 @@ use super::lineage::{Lineage, increments_after};
 use super::{Attempt, Task, prune};
 use crate::changes::Changes;
 use crate::format::{BackupId, Blocks, Manifest, Reference, SEGMENT_SIZE, Series};
-use crate::format::{SnapshotRecord, VERSION, VolumeSettings};
+use crate::format::{SHARING_VERSION, SnapshotRecord, VolumeSettings};
 use crate::requests::whole_millis;
 use crate::storage::REQUESTS_MAX;
 use crate::tree::{Tree, Uploader};
@@ -174,7 +174,7 @@ impl Saving<'_> {
         attempt.save(done, total, &checkpoint).await?;
         let limit = attempt.job.bandwidth_limit;
         let objects = keys::objects(local, &repository.storage, series, task.key.as_deref(), limit).await?;
-        let uploader = Uploader::new(objects, checkpoint.time_ns, checkpoint.sent).sharing(local).await?;
+        let uploader = Uploader::new(objects, checkpoint.time_ns, checkpoint.sent);
         let mut tree = Tree::load(&uploader, checkpoint.root).await?;
         let check = self.lineage.check_base(checkpoint.base_ns);
         let copy = async {
@@ -185,7 +185,7 @@ impl Saving<'_> {
             self.copy(changes, &uploader, &mut tree, &mut checkpoint, total).await
         };
         futures::future::try_join(Box::pin(copy), Box::pin(check)).await?;
-        let manifest = self.publish(uploader.version(VERSION), &tree, &checkpoint).await?;
+        let manifest = self.publish(&tree, &checkpoint).await?;
         attempt.save(total, total, &Checkpoint { is_published: true, ..checkpoint }).await?;
         newest::record(attempt, &manifest).await
     }
@@ -214,11 +214,11 @@ impl Saving<'_> {
         save(tree, COMPLETE, total).await
     }
 
-    async fn publish(&self, version: u32, tree: &Tree, checkpoint: &Checkpoint) -> Result<Manifest> {
+    async fn publish(&self, tree: &Tree, checkpoint: &Checkpoint) -> Result<Manifest> {
         let local = &self.attempt.local;
         let volume = volumes::get(local, self.snapshot.volume).await?;
         let manifest = Manifest {
-            version,
+            version: SHARING_VERSION,
             id: self.lineage.series.backup(checkpoint.time_ns),
             cluster_name: cairn_admin::cluster::stat(&local.client).await?.name,
             name: self.attempt.job.volume.clone(),

@@ -81,8 +81,6 @@ pub struct Input {
     pub read: Cell<u64>,
     /// What goes wrong with some of the files.
     pub faults: BTreeMap<Vec<u8>, Fault>,
-    /// Each segment gets its own object, as below level 7.
-    pub is_unshared: bool,
 }
 
 impl Input {
@@ -286,8 +284,7 @@ impl Target {
         notes: &Notes,
     ) -> Result<Manifest> {
         let state = notes.last::<State>().unwrap_or_else(|| State::new(draft.id.time_ns, base));
-        let mut uploader = Uploader::new(self.objects(&draft).await, state.time_ns, state.sent);
-        uploader.shares = !input.is_unshared;
+        let uploader = Uploader::new(self.objects(&draft).await, state.time_ns, state.sent);
         let mut builder = Builder::new(&uploader, notes, state);
         builder.catalogue.page_size = 1024;
         if builder.state.stage == Stage::New {
@@ -308,7 +305,7 @@ impl Target {
         let owner = (draft.id.series.kind == SourceKind::Bucket).then(|| "ann".to_owned());
         let archive = builder.state.record(owner);
         let manifest = Manifest {
-            version: uploader.version(archive.version()),
+            version: crate::format::SHARING_VERSION,
             base_ns,
             root: root.unwrap(),
             archive: Some(archive),

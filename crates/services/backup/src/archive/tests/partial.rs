@@ -21,13 +21,14 @@ fn a_bad_file_of_any_size_is_left_out_by_name_and_its_old_content_does_not_stand
     for size in [100, 2 * MIB as u64, 20 * MIB as u64] {
         with_target(async |target| {
             let whole = target.save(1, None, &many_files(2)).await;
-            let mut input = Input { is_unshared: true, ..Input::default() };
-            let runs = vec![(0, noise(1, 10)), (size - 10, noise(2, 10))];
+            let mut input = Input::default();
+            // In a large file, the first run is too long to share an object with the bad block.
+            let runs = vec![(0, noise(1, size as usize / 8)), (size - 10, noise(2, 10))];
             input.add(ROOT, b"f100", 100, File { size, runs, ..file(Vec::new()) });
             input.add(ROOT, b"today", 200, file(b"work".to_vec()));
             input.faults.insert(numbered(INODES, 100), Fault::BadLastByte);
             let partial = target.save(2, Some(&whole), &input).await;
-            assert_eq!((partial.version, partial.left_out(), partial.size), (3, 1, 20_004));
+            assert_eq!((partial.version, partial.left_out(), partial.size), (4, 1, 20_004));
             let names = left_out::names(&target.objects(&partial).await, &partial).await.unwrap();
             assert_eq!(names.to_string(), r#""/data/f100" was left out (bad block)"#);
             let restored = target.restore(&partial, false).await.unwrap().0;
@@ -36,7 +37,7 @@ fn a_bad_file_of_any_size_is_left_out_by_name_and_its_old_content_does_not_stand
 
             input.faults.clear();
             let healed = target.save(3, Some(&partial), &input).await;
-            assert_eq!((healed.version, healed.left_out(), healed.size), (2, 0, 20_004 + size));
+            assert_eq!((healed.version, healed.left_out(), healed.size), (4, 0, 20_004 + size));
         });
     }
 }

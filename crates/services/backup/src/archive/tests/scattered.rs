@@ -43,8 +43,7 @@ async fn restore(uploader: &Uploader, tree: &Tree) -> Disk {
 fn scattered_changes_take_few_objects_restore_exactly_and_leave_none_nearly_dead() {
     with_target(async |target| {
         let objects = target.objects(&draft(SourceKind::Directory, 1)).await;
-        let mut uploader = Uploader::new(objects, Timestamp::from_secs(1), 0);
-        uploader.shares = true;
+        let uploader = Uploader::new(objects, Timestamp::from_secs(1), 0);
         let mut tree = Tree::default();
         let mut disk = Disk::new();
         for round in 0..40 {

@@ -75,7 +75,7 @@ impl BucketSource {
         }
     }
 
-    async fn removal_mark(&self) -> Result<Option<u64>> {
+    async fn removal_mark(&self) -> Result<u64> {
         let mark = self.objects.removal_mark(&self.bucket).await;
         mark.map_err(|error| of_store(error, &format!("list bucket {}", self.bucket.name)))
     }
@@ -89,7 +89,7 @@ impl BucketSource {
                 builder.checkpoint_if_due().await?;
             }
             builder.set_header(&self.bucket).await?;
-            builder.state.removal_mark = self.removal_mark().await?;
+            builder.state.removal_mark = Some(self.removal_mark().await?);
             builder.state.stage = Stage::Comparing(String::new());
         }
         while let Stage::Comparing(after) = builder.state.stage.clone() {
@@ -102,7 +102,7 @@ impl BucketSource {
             let versions = page.entries.into_iter().filter_map(|entry| Some((entry.object?, entry.key)));
             let mut listed = BTreeMap::from_iter(versions.map(|(it, key)| (version_key(&key, it.sequence), it)));
             let last = listed.keys().next_back().filter(|_| page.is_truncated).cloned();
-            let final_mark = if last.is_none() { self.removal_mark().await? } else { None };
+            let final_mark = if last.is_none() { Some(self.removal_mark().await?) } else { None };
             let end = last.as_ref().map_or(vec![VERSIONS + 1], |last| [&last[..], &[0][..]].concat());
             let mut scan = Scan::range(vec![VERSIONS], end).after(&after);
             while let Some(rows) = scan.rows(&builder.catalogue).await? {

@@ -6,7 +6,7 @@ use super::directory_source::DirectorySource;
 use crate::archive::builder::{Builder, Stage, State};
 use crate::archive::left_out::{self, Tolerance};
 use crate::archive::sending;
-use crate::format::{Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
+use crate::format::{Manifest, SHARING_VERSION, Series, SnapshotRecord, SourceKind, VolumeSettings};
 use crate::tasks::lineage::{Lineage, increments_after};
 use crate::tasks::{Attempt, Task, prune};
 use crate::tree::Uploader;
@@ -157,7 +157,7 @@ impl Saving<'_> {
             keys::publish(attempt, storage, series, id).await?;
         }
         let (state, base) = self.start(is_full, may_resume).await?;
-        let uploader = Uploader::new(objects, state.time_ns, state.sent).sharing(&attempt.local).await?;
+        let uploader = Uploader::new(objects, state.time_ns, state.sent);
         let check = lineage.check_base(state.base_ns);
         let mut builder = Builder::new(&uploader, self.attempt, state);
         builder.tolerance = self.tolerance(&builder.state).await?;
@@ -168,7 +168,6 @@ impl Saving<'_> {
         };
         let state = builder.state;
         let manifest = self.manifest(&state).await?;
-        let manifest = Manifest { version: uploader.version(manifest.version), ..manifest };
         lineage.publish(&manifest).await?;
         attempt.save(state.total, state.total, &State { is_published: true, ..state }).await?;
         newest::record(attempt, &manifest).await
@@ -262,7 +261,7 @@ impl Saving<'_> {
         }
         let archive = state.record(owner);
         Ok(Manifest {
-            version: archive.version(),
+            version: SHARING_VERSION,
             id: series.backup(state.time_ns),
             cluster_name: cairn_admin::cluster::stat(&local.client).await?.name,
             name: job.volume.clone(),
