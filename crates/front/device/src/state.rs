@@ -295,7 +295,7 @@ impl Slot {
         Ok(socket)
     }
 
-    /// Creates the links to the socket. Release 0.5.0 has left its own socket in place of the link by id.
+    /// Creates the links to the socket. A stopped server of release 0.5.0 leaves a socket in place of the link by id.
     pub fn link_socket(&self, state: &State) -> io::Result<()> {
         let [_, by_id] = self.links(state);
         let [by_name, socket] = self.socket_paths(state);

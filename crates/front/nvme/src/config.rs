@@ -325,9 +325,7 @@ pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Er
     check_name(&new.name)?;
     let mut record = new_subsystem(&new.name);
     record.has_secret = !new.no_secret;
-    if record.has_secret {
-        secrets::check_level(handle).await?;
-    } else {
+    if !record.has_secret {
         Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
     }
     record.hosts = checked_hosts(&new.hosts)?;

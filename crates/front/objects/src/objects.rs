@@ -11,9 +11,6 @@ use crate::shard_map::ShardMap;
 use crate::{Error, lock, node, random_u64};
 use bytes::Bytes;
 use cairn_env::Buf;
-use cairn_types::Level;
-use cairn_wire::mds::ask;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -32,8 +29,6 @@ pub(crate) struct Shared {
     /// None for a guest.
     defaults: Option<NewStore>,
     is_created: OnceCell<()>,
-    /// Set once the cluster has reached [`RENEW_LEVEL`]. A level never falls.
-    has_level_7: AtomicBool,
     /// As last read. A shard says when it is out of date.
     map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
@@ -89,7 +84,6 @@ impl Objects {
             gateway,
             defaults,
             is_created,
-            has_level_7: AtomicBool::new(false),
             map,
             sending,
             in_use: InUse::default(),
@@ -279,20 +273,11 @@ impl Objects {
         kind: ChangeKind,
     ) -> Result<Object, Error> {
         let object = Box::new(Object { body: body.blob.body, size: body.size, ..object });
-        let request = if kind != ChangeKind::Put && self.has_level_7().await? {
-            KeyRequest::PutAs { object, condition, kind }
-        } else {
-            KeyRequest::Put { object, condition }
+        let request = match kind {
+            ChangeKind::Put => KeyRequest::Put { object, condition },
+            _ => KeyRequest::PutAs { object, condition, kind },
         };
         object_of(self.on_key(bucket, key, request, Some(body)).await?)
-    }
-
-    /// False during an upgrade, while a shard's gateway may not know the newer requests, such as [`Objects::renew`].
-    pub async fn has_level_7(&self) -> Result<bool, Error> {
-        if !self.0.has_level_7.load(Relaxed) && self.catalog().handle().ask(ask::Levels).await?.cluster >= Level(7) {
-            self.0.has_level_7.store(true, Relaxed);
-        }
-        Ok(self.0.has_level_7.load(Relaxed))
     }
 
     /// As [`Objects::put`] with the body of the null version, which it replaces. That must be the latest.

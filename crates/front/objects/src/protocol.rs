@@ -134,19 +134,19 @@ pub enum KeyRequest {
         parts: Vec<Part>,
         condition: Condition,
     },
-    /// Replaces the null version, which must be the latest, by one with the same body. It needs level 7.
+    /// Replaces the null version, which must be the latest, by one with the same body.
     Renew {
         attributes: Box<Attributes>,
         condition: Condition,
     },
-    /// Has replication compare the key with its replicas. It needs level 7, as does the next.
+    /// Has replication compare the key with its replicas.
     Compare,
     /// Whether these endpoints have the version that was written at this time.
     ReplicationState {
         endpoints: Vec<String>,
         modified_ms: u64,
     },
-    /// As `Put`, and logged as this kind of change. It needs level 7.
+    /// As `Put`, and logged as this kind of change.
     PutAs {
         object: Box<Object>,
         condition: Condition,
@@ -201,13 +201,11 @@ pub enum Request {
     },
     /// Charges an account whose rate limits the shard's gateway keeps.
     Charge(u64, Charge),
-    /// It needs level 7.
     Log {
         bucket: u64,
         endpoint: String,
         request: LogRequest,
     },
-    /// It needs level 7.
     RemovalMark {
         bucket: u64,
     },
@@ -217,9 +215,17 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename = "S3Charge")]
 pub enum Charge {
-    Request { rate: u64 },
-    Bytes { count: u32, rate: u64 },
-    Retry { rate: u64 },
+    Request {
+        rate: u64,
+    },
+    Bytes {
+        count: u32,
+        rate: u64,
+    },
+    /// The same as `Request`. Gateways of release 0.6.0 send it.
+    Retry {
+        rate: u64,
+    },
 }
 
 impl Request {

@@ -102,8 +102,7 @@ impl Limiter {
 
     /// Waits for the request's turn. Returns false at once if too many wait already.
     pub async fn admit_request(&self) -> bool {
-        // A keeper of release 0.5.0 lets only this kind wait.
-        self.wait_for(Charge::Retry { rate: self.limits.requests.unwrap_or(0) }).await
+        self.wait_for(Charge::Request { rate: self.limits.requests.unwrap_or(0) }).await
     }
 
     /// Waits until so many bytes may pass.

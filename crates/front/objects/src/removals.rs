@@ -28,11 +28,8 @@ impl Removals {
 }
 
 impl Objects {
-    /// A number that changes whenever a version with content is deleted or replaced. None during an upgrade.
-    pub async fn removal_mark(&self, bucket: &Bucket) -> Result<Option<u64>, Error> {
-        if !self.has_level_7().await? {
-            return Ok(None);
-        }
+    /// A number that changes whenever a version with content is deleted or replaced.
+    pub async fn removal_mark(&self, bucket: &Bucket) -> Result<u64, Error> {
         let shards = 0..self.read_map().await?.count;
         let calls = Vec::from_iter(shards.map(|shard| self.ask(shard, Request::RemovalMark { bucket: bucket.id })));
         let mut sum = 0_u64;
@@ -40,6 +37,6 @@ impl Objects {
             let Reply::RemovalMark(mark) = reply else { return Err(Error::unexpected_reply()) };
             sum = sum.wrapping_add(mark);
         }
-        Ok(Some(sum))
+        Ok(sum)
     }
 }

@@ -7,10 +7,10 @@ use cairn_admin::protection::Protection;
 use cairn_export::Cluster;
 use cairn_service::{Error, Local, Record, Store};
 use cairn_types::{InodeId, Redundancy};
+use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::compression::Compression;
 use cairn_wire::mds::stripes::Encoding;
-use cairn_wire::mds::{MdsError, ask};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const SCHEME: &str = "s3/scheme";
@@ -175,12 +175,8 @@ impl Catalog {
                 let why = "the S3 store is encrypted, and encrypted data cannot be compressed";
                 return Err(cairn_export::Error::from(MdsError::Refused(why.to_owned())).into());
             }
-            // Gateways of release 0.5.0 would not compress. This request has the level that locks them out.
             let this = Self::new(self.handle.clone());
-            let check = async move |local: Local| {
-                local.cluster.ask(ask::layers::stripes::Compressed { volume: None }).await?;
-                this.protection(&local).await
-            };
+            let check = async move |local: Local| this.protection(&local).await;
             let Protection { redundancy, encoding, .. } = self.handle.run(check).await.map_err(to_service_error)?;
             self.check_scheme(encoding.map_or(Scheme::Replicas(redundancy), Scheme::Encoding)).await?;
         }

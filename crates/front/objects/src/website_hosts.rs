@@ -6,13 +6,10 @@
 use crate::catalog::{Catalog, GatewaySettings, SETTINGS, View};
 use cairn_macros::boxed;
 use cairn_service::Error;
-use cairn_types::Level;
 use cairn_types::name::NameRule;
-use cairn_wire::mds::{MdsError, ask};
+use cairn_wire::mds::MdsError;
 use std::sync::Arc;
 
-/// Older gateways would serve the API under these names, and older commands would drop them from the record.
-const LEVEL: Level = Level(7);
 /// They are all in one record.
 const HOSTS_MAX: usize = 4000;
 const HOST_SIZE_MAX: usize = 128;
@@ -69,10 +66,6 @@ impl Catalog {
     pub async fn add_website_host(&self, host: &str) -> Result<(), Error> {
         let host = host.to_ascii_lowercase();
         check_host(&host)?;
-        if self.handle.ask(ask::Levels).await?.cluster < LEVEL {
-            let remedy = "websites need a finished upgrade; run `cairn upgrade --finalize`";
-            return Err(MdsError::Refused(remedy.into()).into());
-        }
         let add = |settings: &mut GatewaySettings| {
             settings.website_hosts.insert(host.clone());
             if settings.website_hosts.len() > HOSTS_MAX {

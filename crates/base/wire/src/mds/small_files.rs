@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Largest file that is stored in a pack, in bytes.
 pub const PACKED_SIZE_MAX: u64 = 64 << 10;
-/// The same for a file that is compressed or whose close is deferred, from [`WIDE_BATCHES`] on.
+/// The same for a file that is compressed or whose close is deferred.
 pub const LARGE_PACKED_SIZE_MAX: u64 = 1 << 20;
 /// From this level on, a batch can have renames and records above [`PACKED_SIZE_MAX`].
 pub const WIDE_BATCHES: Level = Level(7);
@@ -29,7 +29,12 @@ pub const PACK_BIT: u64 = 1 << 52;
 
 /// The largest file that a cluster of this level packs, in bytes.
 pub fn packed_size_max(level: Level) -> u64 {
-    if level >= WIDE_BATCHES { cairn_stdx::limit!(LARGE_PACKED_SIZE_MAX, 80 << 10) } else { PACKED_SIZE_MAX }
+    if level >= WIDE_BATCHES { large_packed_size_max() } else { PACKED_SIZE_MAX }
+}
+
+/// [`LARGE_PACKED_SIZE_MAX`], or less in a build with small limits.
+pub fn large_packed_size_max() -> u64 {
+    cairn_stdx::limit!(LARGE_PACKED_SIZE_MAX, 80 << 10)
 }
 
 /// The most bytes that a record with so much content takes.

@@ -275,7 +275,7 @@ impl Filesystem for Kernel {
             let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         }
         let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
-        // It changes the layout of requests, and a mount that is taken over from 0.5.0 has not agreed on it.
+        // It changes the layout of requests, and no mount that is taken over from an earlier release has agreed on it.
         config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         let _ = config.set_max_write(WRITE_SIZE_MAX);
         let _ = config.set_max_background(BACKGROUND_MAX);

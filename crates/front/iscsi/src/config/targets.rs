@@ -10,11 +10,10 @@ use cairn_macros::boxed;
 use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
-use cairn_types::Level;
 use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsRequest, VolumeInfo, ask};
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,9 +26,6 @@ pub(super) const NAME_SIZE_MAX: usize = 63;
 const ENTRIES_MAX: usize = 1024;
 /// Gateways report a logout a moment after it happened.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
-
-/// Earlier gateways know only MD5.
-const SHA256_LEVEL: Level = Level(7);
 
 /// The hashes that CHAP may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -52,13 +48,6 @@ impl std::str::FromStr for ChapHash {
             _ => Err("the hash is sha256 or any"),
         }
     }
-}
-
-async fn check_hash(handle: &Handle, hash: Option<ChapHash>) -> Result<(), Error> {
-    if hash == Some(ChapHash::Sha256) && handle.ask(ask::Levels).await?.cluster < SHA256_LEVEL {
-        return Err(refused("SHA-256 needs a finished upgrade; run `cairn upgrade --finalize`".to_owned()));
-    }
-    Ok(())
 }
 
 /// A target to create. It starts out stopped.
@@ -267,7 +256,6 @@ async fn iqn_of(handle: &Handle, name: &str, iqn: Option<&str>) -> Result<String
 #[boxed]
 pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, Error> {
     let iqn = iqn_of(handle, &new.name, new.iqn.as_deref()).await?;
-    check_hash(handle, new.chap).await?;
     let edit = TargetChange {
         portals: Some(new.portals.clone()),
         add_users: new.users.clone(),
@@ -297,7 +285,6 @@ pub async fn set_target(handle: &Handle, name: &str, edit: &TargetChange) -> Res
     if edit.no_chap {
         Hardening::read(&handle.store()).await?.check(UnsafeSetting::ISCSI_NO_CHAP)?;
     }
-    check_hash(handle, edit.chap).await?;
     change_in(handle, Scope::Target(name), |config| config.edit_target(name, edit)).await
 }
 

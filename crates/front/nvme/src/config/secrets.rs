@@ -7,15 +7,10 @@ use cairn_nvme_proto::auth::{Secret, Secrets};
 use cairn_records::nvme::{ANY_HOST, SECRETS, SecretPair, SecretsRecord, SubsystemRecord};
 use cairn_service::{Batch, Error, Handle, Store};
 use cairn_target::{Instructions, Login, Portal, Reachable};
-use cairn_types::Level;
 use cairn_types::text::shell_quote;
-use cairn_wire::mds::{MdsError, ask};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
-
-/// Earlier gateways would serve a subsystem without asking for its secret.
-const LEVEL: Level = Level(7);
 
 /// New secrets for a subsystem. Those that are left out are generated.
 #[derive(Clone, Default, Deserialize, ToSchema)]
@@ -30,14 +25,6 @@ pub struct NewSecret {
     /// What the gateways prove to know. It must differ from `secret`.
     #[schema(format = Password)]
     pub controller_secret: Option<String>,
-}
-
-pub(super) async fn check_level(handle: &Handle) -> Result<(), Error> {
-    if handle.ask(ask::Levels).await?.cluster < LEVEL {
-        let text = "secrets need a finished upgrade; run `cairn upgrade --finalize`, or give --no-secret";
-        return Err(MdsError::Refused(text.to_owned()).into());
-    }
-    Ok(())
 }
 
 fn generate() -> String {
@@ -95,7 +82,6 @@ pub async fn set_secret(handle: &Handle, name: &str, new: &NewSecret) -> Result<
     if pair.host == pair.controller {
         return Err(invalid("the controller's secret must differ from the host's".to_owned()));
     }
-    check_level(handle).await?;
     let is_given = new.secret.is_some() || new.controller_secret.is_some();
     let change = |record: &mut SubsystemRecord, known: &mut SecretsRecord| {
         record.has_secret = true;

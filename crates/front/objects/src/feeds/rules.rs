@@ -10,8 +10,7 @@ use crate::shard::log::Subscription;
 use cairn_macros::boxed;
 use cairn_service::Error;
 use cairn_stdx::checksum::{crc32c, crc64};
-use cairn_types::Level;
-use cairn_wire::mds::{MdsError, ask};
+use cairn_wire::mds::MdsError;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +21,6 @@ use utoipa::ToSchema;
 /// The names of the two documents.
 pub const REPLICATION: &str = "replication";
 pub const NOTIFICATION: &str = "notification";
-/// Below it, the owner of a shard may keep no log.
-const LEVEL: Level = Level(7);
 const RULES_MAX: usize = 100;
 /// Endpoints of each kind for one bucket.
 const FEEDS_MAX: usize = 8;
@@ -213,10 +210,6 @@ impl Catalog {
         only: Option<&str>,
         rules: &[Rule],
     ) -> Result<(), Error> {
-        if !rules.is_empty() && self.handle.ask(ask::Levels).await?.cluster < LEVEL {
-            let refusal = "replication and events need release level 7; finish the upgrade of the cluster";
-            return Err(MdsError::Refused(refusal.into()).into());
-        }
         let plan = move |view: Arc<View>| async move {
             // The caller has checked its permission for this owner.
             let old = view.bucket(&bucket.name).await?.filter(|it| it.id == bucket.id && it.owner == bucket.owner);

@@ -100,12 +100,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     // A change of the metadata must not bring the old body back over a write that came in between.
     let unchanged = is_onto_itself.then_some((old.sequence, old.revision));
     let replaces_source = is_onto_itself && is_null && old.is_null;
-    if replaces_source
-        && algorithm == old_algorithm
-        && !recomputes
-        && has_same_key(&old.attributes, &attributes)?
-        && call.objects.has_level_7().await?
-    {
+    if replaces_source && algorithm == old_algorithm && !recomputes && has_same_key(&old.attributes, &attributes)? {
         if let Some(envelope) = Envelope::of(&old.attributes)? {
             envelope.replace(&mut attributes);
         }

@@ -145,12 +145,8 @@ impl Files {
 
     /// What a file with the flag `remains` has past its end.
     async fn tail_of(&self, file: VolumeId) -> Result<Tail, Error> {
-        match self.cluster().ask(ask::layers::files::HasAppends { file }).await {
-            Ok(true) => Ok(Tail::Appends),
-            // Until an upgrade is finalized, the metadata servers cannot tell.
-            Ok(false) | Err(Error::Mds(MdsError::Refused(_))) => Ok(Tail::Stale),
-            Err(error) => Err(error),
-        }
+        let has_appends = self.cluster().ask(ask::layers::files::HasAppends { file }).await?;
+        Ok(if has_appends { Tail::Appends } else { Tail::Stale })
     }
 
     async fn open_layers(self: &Rc<Self>, file: VolumeId, read_only: bool) -> Result<Rc<dyn Volume>, Error> {

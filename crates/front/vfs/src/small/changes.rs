@@ -9,7 +9,7 @@ use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
 use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
-use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone, WIDE_BATCHES};
+use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, Step, StepDone};
 use cairn_wire::mds::{
     Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets, RenameMode, SetAttr, ask,
     small_files,
@@ -474,7 +474,7 @@ fn rename(shared: &Rc<Shared>, request: &MdsRequest) -> Option<()> {
     let MdsRequest::Rename { parent, ref name, new_parent, ref new_name, mode } = *request else { return None };
     let is_simple = parent == new_parent && name != new_name && mode != RenameMode::Exchange;
     let is_certain = is_plain_name(new_name) && new_name.as_slice() != SNAPSHOTS_DIRECTORY;
-    if !is_simple || !is_certain || shared.level.get() < WIDE_BATCHES {
+    if !is_simple || !is_certain {
         return None;
     }
     deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;

@@ -33,22 +33,20 @@ use cairn_export::Cluster;
 use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
 use cairn_stdx::{FixedMap, FixedSet};
-use cairn_types::{ClientId, InodeId, Level, Timestamp, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
-use cairn_wire::mds::small_files::{Pointer, WIDE_BATCHES};
+use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsRequest, Push, ask};
 use changes::Reserved;
 use content::Content;
 use queue::Queue;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 /// How long the first calls wait for the files that a recovery has left in packs.
 const INDEX_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How often an asynchronous mount asks whether an upgrade was finalized.
-const LEVEL_PAUSE: Duration = Duration::from_secs(10);
 
 /// How a front end wants small files to be handled.
 #[derive(Clone, Default)]
@@ -70,8 +68,6 @@ type Later = Box<dyn FnOnce()>;
 struct Shared {
     inner: Rc<ClientBackend>,
     options: Options,
-    /// The level that batches may use.
-    level: Cell<Level>,
     names: RefCell<names::KernelNames>,
     /// The files that were last described as [`cairn_wire::mds::small_files::Content::Unsized`].
     unsized_files: RefCell<FixedSet<InodeId>>,
@@ -108,7 +104,6 @@ impl SmallFiles {
             writer: RefCell::default(),
             inner,
             options,
-            level: Cell::new(Level::OLDEST_PEER),
             names: RefCell::default(),
             unsized_files: RefCell::default(),
             updating: RefCell::default(),
@@ -129,20 +124,7 @@ impl SmallFiles {
         });
         shared.inner.on_session_end(Box::new(move || ended.upgrade().iter().for_each(Shared::session_ended)));
         runtime::spawn(start(Rc::downgrade(&shared), shared.inner.cluster().clone()));
-        runtime::spawn(follow_level(Rc::downgrade(&shared), shared.inner.cluster().clone()));
         Rc::new(Self(shared))
-    }
-}
-
-async fn follow_level(shared: Weak<Shared>, cluster: Cluster) {
-    loop {
-        let levels = cluster.ask(ask::Levels).await;
-        match (shared.upgrade(), levels) {
-            (None, _) => return,
-            (Some(shared), Ok(levels)) if levels.cluster >= WIDE_BATCHES => return shared.level.set(levels.cluster),
-            _ => {}
-        }
-        runtime::sleep(LEVEL_PAUSE).await;
     }
 }
 

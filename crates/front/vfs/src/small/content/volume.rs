@@ -6,7 +6,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
 use cairn_types::Reserve;
 use cairn_wire::mds::LeaseMode;
-use cairn_wire::mds::small_files::{PACKED_SIZE_MAX, packed_size_max};
+use cairn_wire::mds::small_files::{PACKED_SIZE_MAX, large_packed_size_max};
 use std::rc::Rc;
 
 pub(super) struct SmallFile(pub Rc<Content>);
@@ -34,7 +34,7 @@ impl Content {
         // A compressed layer of its own costs a file of this size much of what it saves.
         let is_compressed = self.class.get().flatten().is_some_and(|class| class.storage.is_compressed());
         let takes_large = self.shared.options.async_metadata || is_compressed;
-        let size_max = if takes_large { packed_size_max(self.shared.level.get()) } else { PACKED_SIZE_MAX };
+        let size_max = if takes_large { large_packed_size_max() } else { PACKED_SIZE_MAX };
         matches!(op, BlockOp::Write { offset, data, .. }
             if *offset <= buffer.len() as u64 && offset + data.len() as u64 <= size_max)
     }
