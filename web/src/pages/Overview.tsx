@@ -1,7 +1,7 @@
 // The first page: health, capacity, performance, alerts and jobs.
 
 import { Link } from "wouter";
-import { ApiError, type Schemas, api, call, useError, useLive } from "../api/client";
+import { type Schemas, api, call, useError, useLive } from "../api/client";
 import { GAUGE_PERIOD_MS, useAlerts, useCluster, useExplanation, useJobs } from "../api/queries";
 import { Performance } from "../charts/Performance";
 import { clock } from "../lib/browser";
@@ -43,16 +43,7 @@ export function Overview() {
   );
 }
 
-/** A manager is upgraded first, so it also shows clusters of 0.5.0, which have only the word. */
-async function readHealth(): Promise<Schemas["ClusterHealth"]> {
-  try {
-    return await call(api.GET("/cluster/health"));
-  } catch (error) {
-    if (!(error instanceof ApiError) || error.status !== 404) throw error;
-    const { health: state } = await call(api.GET("/cluster"));
-    return { state, volumes_at_risk: [], volumes_at_risk_count: 0, volumes_unexamined_count: 0 };
-  }
-}
+const readHealth = () => call(api.GET("/cluster/health"));
 
 function Health() {
   const query = useLive(["health"], ["cluster", "servers", "volumes"], readHealth, {

@@ -203,8 +203,8 @@ pub enum AuthError {
     /// The releases are too far apart.
     #[error(
         "the connecting process is at release {connects} and the responding one at {answers}, but only adjacent \
-         levels from {} (release 0.5.0) on work together: upgrade the older one. A cluster of an earlier release goes \
-         to 0.5.0 first, or is stopped as a whole (guide: upgrades.md)",
+         levels from {} (release 0.6.0) on work together: upgrade the older one. A cluster of an earlier release goes \
+         to 0.6.0 first, or is stopped as a whole (guide: upgrades.md)",
         Level::OLDEST_PEER.0
     )]
     Level {
@@ -482,9 +482,9 @@ mod tests {
         let key = ClusterKey::derive("stor1", "correct horse").unwrap();
         let at = |peer: Peer, level: u32| Peer { level: Level(level), ..peer };
         let shake = |cs, mds| shake_as(at(CS, cs), &key, at(MDS, mds), &key, "stor1");
-        assert_eq!(shake(6, 7), Ok(at(CS, 6)));
-        assert_eq!(shake(8, 7), Ok(at(CS, 8)));
-        for (cs, mds) in [(5, 7), (7, 5), (5, 6), (6, 5), (8, 6)] {
+        assert_eq!(shake(7, 8), Ok(at(CS, 7)));
+        assert_eq!(shake(9, 8), Ok(at(CS, 9)));
+        for (cs, mds) in [(6, 8), (8, 6), (6, 7), (7, 6), (9, 7)] {
             let refused = shake(cs, mds).unwrap_err();
             assert_eq!(refused, AuthError::Level { connects: Level(cs), answers: Level(mds) });
             assert!(refused.to_string().contains(&format!("connecting process is at release level {cs}")), "{refused}");

@@ -99,7 +99,7 @@ pub(crate) struct Header {
     pub tail: Cursor,
     /// All records before this position were durable.
     pub durable: u64,
-    /// How far the store had come at the tail. Release 0.5.0 ignores it, and writes zeros.
+    /// How far the store had come at the tail. It is zero in the journals of release 0.5.0 and earlier.
     pub mark: HistoryMark,
 }
 

@@ -264,7 +264,8 @@ pub fn detach(host: &Host, id: &str, force: bool) -> Result<()> {
     let name = &state.name;
     let is_careful = !force && state.failure().is_none();
     if is_careful && !state.is_device() {
-        // A connection keeps the path of the socket that accepted it, which release 0.5.0 had in place of the link.
+        // A connection keeps the path of the socket that accepted it, through every hand-over. Release 0.5.0 had
+        // that socket in place of the link.
         for [_, socket] in [slot.socket_paths(&state), slot.links(&state)] {
             users::check_unconnected(&socket, name)?;
         }

@@ -85,7 +85,7 @@ impl Host {
     pub(crate) fn describe(&self, state: &State) -> Attachment {
         let slot = self.slot(&state.id);
         let sockets = slot.socket_paths(state);
-        // A service of release 0.5.0 has its sockets in place of the links.
+        // A device has only links, and so has a server that does not listen yet.
         let paths = if sockets[1].exists() { sockets } else { slot.links(state) };
         let [device, by_id] = paths.map(|link| link.display().to_string());
         Attachment {

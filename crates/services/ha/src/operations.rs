@@ -8,9 +8,7 @@ use crate::records::update;
 use crate::{Error, Result};
 use cairn_macros::boxed;
 use cairn_service::Store;
-use cairn_types::Level;
 use cairn_wire::mds::Severity::Info;
-use cairn_wire::mds::ask;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -189,24 +187,18 @@ pub(crate) fn depends_on(state: &State, group: &str, other: &str) -> bool {
 /// As [`add`], for a definition that a user has just written.
 #[cairn_macros::boxed]
 pub async fn create(store: &Store, mut new: NewResource) -> Result<String> {
-    if let Kind::Portal { protocol, args, .. } = &mut new.kind {
-        if *protocol == Protocol::S3 {
-            // It is not stored, because the nodes of 0.5.0 would refuse it.
-            let asks_for_http = args.extract_if(.., |arg| arg == NO_TLS).count() > 0;
-            if asks_for_http == has_certificate(args) {
-                let text = format!("an s3 portal needs either --tls-cert and --tls-key among its options, or {NO_TLS}");
-                return Err(Error::Invalid(text));
-            }
-        } else if !args.is_empty() && store.handle().ask(ask::Levels).await?.cluster < PORTAL_OPTIONS_LEVEL {
-            return Err(Error::Refused("these options need a finished upgrade; run `cairn upgrade --finalize`".into()));
+    if let Kind::Portal { protocol: Protocol::S3, args, .. } = &mut new.kind {
+        // It is not stored, because a node gives it to every portal without a certificate.
+        let asks_for_http = args.extract_if(.., |arg| arg == NO_TLS).count() > 0;
+        if asks_for_http == has_certificate(args) {
+            let text = format!("an s3 portal needs either --tls-cert and --tls-key among its options, or {NO_TLS}");
+            return Err(Error::Invalid(text));
         }
     }
     add(store, &new).await
 }
 
 pub(crate) const NO_TLS: &str = "--insecure-no-tls";
-/// Earlier nodes take options only for S3 portals.
-const PORTAL_OPTIONS_LEVEL: Level = Level(7);
 
 pub(crate) fn has_certificate(portal_args: &[String]) -> bool {
     portal_args.iter().any(|arg| arg.starts_with("--tls-cert"))

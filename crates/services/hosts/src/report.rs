@@ -170,7 +170,7 @@ fn hide_names(entry: &mut Value) {
     }
 }
 
-/// Metadata servers of release 0.5.0 log audit events, and agents log remarks on jobs.
+/// A log may still have the audit events that release 0.5.0 wrote to it, and agents log remarks on jobs.
 fn hide_in_log(line: &str) -> String {
     let mut line = line.split_once(" API-1").map_or(line, |(before, _)| before).to_owned();
     if line.contains(" job ") {

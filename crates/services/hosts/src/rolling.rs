@@ -61,7 +61,7 @@ fn left_running(hosts: &[Reply]) -> Vec<String> {
     hosts.map(|host| format!("on {}, {}", host.name, host.attachments.join(", "))).collect()
 }
 
-/// Refuses a cluster that runs release 0.5.0 and has not finalized it. A leader of this release would raise its level,
+/// Refuses a cluster that runs release 0.6.0 and has not finalized it. A leader of this release would raise its level,
 /// beside servers and clients that may not be ready for that.
 pub(crate) fn check_finalized(cluster: Level) -> Result<()> {
     if cluster >= Level::OLDEST_PEER {
@@ -69,7 +69,7 @@ pub(crate) fn check_finalized(cluster: Level) -> Result<()> {
     }
     refuse(format!(
         "the cluster is at {cluster}, and release {RELEASE} needs {}; run `cairn upgrade --finalize` with release \
-         0.5.0 first",
+         0.6.0 first",
         Level::OLDEST_PEER
     ))
 }
@@ -411,9 +411,9 @@ mod tests {
 
     #[test]
     fn a_cluster_that_has_not_finalized_the_last_release_is_refused() {
-        assert!(check_finalized(Level(6)).is_ok() && check_finalized(Level::CURRENT).is_ok());
-        let refusal = check_finalized(Level(5)).unwrap_err().to_string();
-        assert!(refusal.contains("is at level 5"), "{refusal}");
-        assert!(refusal.ends_with("run `cairn upgrade --finalize` with release 0.5.0 first"), "{refusal}");
+        assert!(check_finalized(Level(7)).is_ok() && check_finalized(Level::CURRENT).is_ok());
+        let refusal = check_finalized(Level(6)).unwrap_err().to_string();
+        assert!(refusal.contains("is at level 6"), "{refusal}");
+        assert!(refusal.ends_with("run `cairn upgrade --finalize` with release 0.6.0 first"), "{refusal}");
     }
 }

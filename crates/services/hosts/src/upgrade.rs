@@ -136,7 +136,6 @@ fn restart(units: &Units, name: &str) -> Result<Reply> {
     }
     let is_due = |unit: &Unit| unit.name == name && unit.is_restartable() && unit.is_outdated(&installed);
     if units.list()?.iter().any(is_due) {
-        crate::services::runner::keep_plain_http(units, name)?;
         restart_unit(units, name)?;
     }
     let pid = || Ok::<_, Error>(units.get(name)?.map_or(0, |unit| unit.pid));

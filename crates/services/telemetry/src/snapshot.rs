@@ -85,7 +85,7 @@ pub struct DiskLayout {
     pub discarded_bytes: u64,
     /// The size of the copy of the index beside the journal. Zero if none is in use.
     pub index_copy_bytes: u64,
-    /// The estimated time to read all its replicas, as rebuilds from it do. Null from a server of release 0.5.0.
+    /// The estimated time to read all its replicas, as rebuilds from it do. Null if the server has reported none.
     pub rebuild_seconds: Option<u64>,
 }
 

@@ -3,7 +3,7 @@
 mod password;
 
 pub use cairn_records::hosts as records;
-pub use password::{Admission, renews_secret, set_password};
+pub use password::{Admission, set_password};
 
 use crate::access::tokens;
 use crate::{Error, Local, Result, cluster, projects};

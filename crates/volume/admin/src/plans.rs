@@ -25,11 +25,7 @@ pub fn stored_key(project: &str) -> String {
 
 #[boxed]
 pub async fn terms(cluster: &Cluster, project: &str) -> Result<Terms> {
-    match table::get(cluster, terms_key(project)).await {
-        // A leader of release 0.5.0 tells a client host nothing, and holds it to no plan.
-        Err(Error::Service(error)) if matches!(error.mds(), Some(MdsError::Refused(_))) => Ok(Terms::default()),
-        found => Ok(found?.unwrap_or_default()),
-    }
+    Ok(table::get(cluster, terms_key(project)).await?.unwrap_or_default())
 }
 
 /// The names under which the projects with terms are billed.

@@ -7,7 +7,7 @@ use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_service::Batch;
-use cairn_types::{InodeId, Level, VolumeId};
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::ask;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::encryption::KEY_TAG;
@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
-const DESCRIBING_LEVEL: Level = Level(7);
 const READS_IN_FLIGHT_MAX: usize = 32;
 const ENFORCEMENT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 const ENFORCEMENT_POLLS_MAX: usize = 100;
@@ -112,22 +111,10 @@ pub async fn directory_at(local: &Local, parent: InodeId, name: &[u8]) -> Result
     Ok(None)
 }
 
-fn missing(name: &str) -> Error {
-    MdsError::NotFound(format!("project `{name}`")).into()
-}
-
 /// One project, with its volumes' ids.
 #[boxed]
 pub async fn find(cluster: &Cluster, name: &str) -> Result<(wire::Project, ProjectUsage, Vec<VolumeId>)> {
-    if cluster.ask(ask::Levels).await?.cluster >= DESCRIBING_LEVEL {
-        return Ok(cluster.ask(ask::projects::Describe { name: name.to_owned() }).await?);
-    }
-    let found = cluster.ask(ask::projects::List).await?.into_iter().find(|(project, _)| project.name == name);
-    let (project, usage) = found.ok_or_else(|| missing(name))?;
-    let (infos, details) = volumes::list_with_trash(cluster).await?;
-    let is_member = |tags: &BTreeMap<String, String>| tags.get(PROJECT_TAG).is_some_and(|it| it == name);
-    let members = infos.iter().zip(details).filter(|(_, details)| is_member(&details.tags));
-    Ok((project, usage, members.map(|(info, _)| info.volume).collect()))
+    Ok(cluster.ask(ask::projects::Describe { name: name.to_owned() }).await?)
 }
 
 /// The volumes of a project, with those in the trash.

@@ -102,7 +102,8 @@ pub async fn finalize(client: &LocalClient, status: &UpgradeStatus) -> Result<Le
         return Err(Error::Refused(text));
     }
     if status.ready_level.is_some() {
-        // It comes first, so that a repeated command finishes it. The last release reads wrapped secrets too.
+        // A stored cluster of release 0.5.0 or earlier was raised at its start, and still has plain secrets. This
+        // comes first, so that a repeated command finishes it.
         hardening::wrap_after_upgrade(&Local { client: client.clone(), cluster: cairn_export::attach(client) }).await?;
     }
     // The next level is always requested: the leader's refusal names the processes that are behind.

@@ -125,14 +125,8 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
         TrustCommand::Password { password_file, admit_hosts, .. } => {
             let password = crate::input::ask_secret("new cluster password", password_file.as_deref(), true)?;
             let admission = if *admit_hosts { Admission::Enabled } else { Admission::Unchanged };
-            let state = context.with_local(async |local| {
-                let renews_secret = nodes::renews_secret(local).await?;
-                let state = nodes::set_password(local, password.as_str().into(), admission).await?;
-                if !renews_secret {
-                    eprintln!("warning: earlier passwords open the secrets until you change it after the upgrade");
-                }
-                Ok(state)
-            })?;
+            let state = context
+                .with_local(async |local| Ok(nodes::set_password(local, password.as_str().into(), admission).await?))?;
             let note = if state.password == "disabled" {
                 "the password was changed, and a recovery of the metadata needs it; hosts still join only by invitation"
             } else {

@@ -38,8 +38,7 @@ impl CsCore {
                     );
                     return self.health.exit(reason, out);
                 }
-                CsOrder::Level(level) => {
-                    self.upkeep.set_cluster_level(level);
+                CsOrder::Level(_) => {
                     self.storage.store_mut().upgrade_format();
                     // Each heartbeat brings this order.
                     self.storage.store_mut().merge_if_idle(now.mono);

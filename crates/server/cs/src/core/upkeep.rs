@@ -7,15 +7,13 @@ use super::storage::{Pending, Storage};
 use super::throttle::{Throttle, default_compaction_budget};
 use super::traffic::Traffic;
 use cairn_store::{DiscardStep, Store, StoreError, StoreReply, StoreRequest};
-use cairn_types::{Duration, Instant, Level};
+use cairn_types::{Duration, Instant};
 use std::ops::Range;
 
 /// Some drives serve nothing else during a discard.
 const DISCARD_PAUSE: Duration = Duration::from_millis(50);
 /// Rebuilds come first. This is how often to check whether they have ended.
 const REBUILD_PAUSE: Duration = Duration::from_secs(1);
-/// Clients below this level would report a disk that is catching up as slow, and its replicas would be moved.
-const RETURNS_LEVEL: Level = Level(7);
 
 /// The settings of compaction and discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +30,6 @@ pub(super) struct Upkeep {
     throttle: Throttle,
     config: Option<UpkeepConfig>,
     has_journal: bool,
-    may_return: bool,
     compact_at: Instant,
     /// None once the device has refused.
     discard_at: Option<Instant>,
@@ -47,7 +44,6 @@ impl Upkeep {
             throttle,
             config: None,
             has_journal: false,
-            may_return: false,
             compact_at: Instant(0),
             discard_at: None,
             is_compacting: false,
@@ -100,7 +96,7 @@ impl Upkeep {
     ) {
         // Returns go on during rebuilds, or a disk would scatter when it is needed most.
         let is_serving = admission.is_admitted() && !health.is_failed();
-        storage.keep_order(now, self.may_return && self.next_compaction().is_some() && is_serving);
+        storage.keep_order(now, self.next_compaction().is_some() && is_serving);
         let is_due = self.wake_at(admission, health).is_some_and(|at| at <= now);
         let Some(config) = self.config.filter(|_| is_due) else { return };
         if self.discard_at.is_some_and(|at| self.next_compaction().is_none_or(|other| at <= other)) {
@@ -130,10 +126,6 @@ impl Upkeep {
         if let Some(config) = self.config.filter(|_| is_idle) {
             self.compact_at = now + config.pass_pause;
         }
-    }
-
-    pub(super) fn set_cluster_level(&mut self, level: Level) {
-        self.may_return = level >= RETURNS_LEVEL;
     }
 
     pub(super) fn has_journal(&self) -> bool {

@@ -366,9 +366,10 @@ fn a_stored_cluster_reaches_the_level_of_the_previous_release_before_it_serves_a
                 assert!(matches!(&answer, Err(MdsError::Unavailable(why)) if why.contains("raised")), "{answer:?}");
             }
             assert_eq!(lone.core.applied, applied, "nothing was logged");
-            let newer = MdsRequest::Risk(cairn_wire::mds::risks::RiskRequest::Status);
+            let newer =
+                MdsRequest::Project(cairn_wire::mds::projects::ProjectRequest::Describe { name: "p".to_owned() });
             let refusal = lone.core.level_gate().needs_finalize(&newer).unwrap();
-            assert!(refusal.contains("needs level 6") && refusal.contains("cairn upgrade --finalize"), "{refusal}");
+            assert!(refusal.contains("needs level 7") && refusal.contains("cairn upgrade --finalize"), "{refusal}");
         }
         lone.run(5_000);
         assert_eq!((lone.core.meta.level(), lone.core.meta.sessions().count()), (Level::OLDEST_PEER, 0));

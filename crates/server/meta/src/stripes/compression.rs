@@ -8,7 +8,7 @@ use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::compression::{CompressedBytes, Compression};
 
-/// Refuses the attribute in a cluster that a server of release 0.5.0 may still join.
+/// Refuses the attribute below its level, so that old logs replay as they were applied.
 pub(crate) fn check_level(tx: &Tx) -> Result<(), MdsError> {
     if tx.level() < since::COMPRESSION {
         return Err(MdsError::Refused("compression needs `cairn upgrade --finalize`".into()));

@@ -34,9 +34,7 @@ impl CaFile {
             let Some(certificate) = &service.certificate else { continue };
             let name = format!("{} on {} at {}", service.kind, escape(&service.host), service.address);
             let Some(root) = &certificate.root else {
-                file.notes.push(format!(
-                    "{name} is left out: its certificate is from an authority, or it runs release 0.5.0"
-                ));
+                file.notes.push(format!("{name} is left out: its certificate is from an authority"));
                 continue;
             };
             if cairn_reload::bare_subject(root).is_some_and(|it| *by_subject.entry(it).or_insert(root) != root) {

@@ -88,17 +88,6 @@ impl Runner {
     }
 }
 
-/// An upgrade restarts a gateway before its agent, and the agent of 0.5.0 wrote no option for plain HTTP.
-pub(crate) fn keep_plain_http(units: &Units, unit: &str) -> Result<()> {
-    let gateway = Service { units, kind: Kind::S3, address: None };
-    let lacks_choice =
-        |text: &String| text.starts_with(MARK) && !text.contains(" --tls-cert ") && !text.contains(NO_TLS);
-    match gateway.settings().filter(|text| unit == gateway.unit() && lacks_choice(text)) {
-        Some(text) => write_file(&gateway.settings_file(), &format!("{}{NO_TLS}\n", text.trim_end()), 0o644),
-        None => Ok(()),
-    }
-}
-
 impl Service<'_> {
     fn unit(&self) -> String {
         self.kind.unit(self.units.cluster())

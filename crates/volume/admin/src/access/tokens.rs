@@ -357,7 +357,6 @@ async fn create_from(
     }
     if let Some(name) = scope.project() {
         // With a misspelled project, the token would create volumes outside every quota.
-        // `Describe` would be refused until the upgrade from 0.5.0 is finalized.
         let projects = store.handle().ask(ask::projects::List).await?;
         if projects.iter().all(|(project, _)| project.name != name) {
             return Err(Error::NotFound(format!("no project is named `{name}`; see `cairn project list`")));
@@ -473,7 +472,7 @@ fn is_made_with_password(token: &TokenRecord, name: &str) -> bool {
     matches!(&token.source, Some(Source::Password { user, .. }) if user == name)
 }
 
-/// Their source has ended, so they are refused already. But a process of release 0.5.0 does not check sources.
+/// Their source has ended, so they are refused already. This takes them off the list.
 async fn delete_matching(store: &Store, matches: impl Fn(&TokenRecord) -> bool) -> Result<()> {
     for token in with_descendants(store, matches).await? {
         store.commit(Batch::new().delete(token.key)).await?;

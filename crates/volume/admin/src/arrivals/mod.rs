@@ -168,15 +168,6 @@ fn lacks_filler(plan: &Plan) -> String {
     }
 }
 
-/// Refuses while the cluster is being upgraded.
-#[boxed]
-pub async fn check_level(cluster: &Cluster) -> Result<()> {
-    if cluster.knows_arrivals().await? {
-        return Ok(());
-    }
-    Err(Error::Refused("a volume can be used while it arrives only after `cairn upgrade --finalize`".to_owned()))
-}
-
 /// Refuses a limit at which not even a block would pass in a second.
 pub fn check_limit(bandwidth_limit: u64) -> Result<()> {
     if (1..BLOCK_SIZE_U64).contains(&bandwidth_limit) {

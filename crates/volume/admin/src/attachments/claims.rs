@@ -8,7 +8,7 @@ use cairn_records::claims::{CLAIMS, Claim, Guest, Server, prefix};
 use cairn_records::recovery::Baseline;
 use cairn_service::{Batch, Handle, Stored, table};
 use cairn_types::VolumeId;
-use cairn_wire::mds::{MdsError, SessionInfo, ask};
+use cairn_wire::mds::{SessionInfo, ask};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -76,13 +76,8 @@ pub fn forget_ended(claim: &mut Claim) {
 /// The claims whose keys begin with `prefix`.
 #[boxed]
 pub async fn list(cluster: &Cluster, prefix: &str) -> Result<Vec<Stored<Claim>>> {
-    let entries = match table::all(cluster, prefix).await {
-        // A client host can use claims only from level 7.
-        Err(Error::Service(error)) if matches!(error.mds(), Some(MdsError::Refused(_))) => Vec::new(),
-        listed => listed?,
-    };
     let mut claims = Vec::new();
-    for entry in entries {
+    for entry in table::all(cluster, prefix).await? {
         let revision = entry.revision;
         // The metadata servers check only the key of a client host's claim, so one that does not match it is void.
         if let Ok((key, value)) = table::decode::<Claim>(entry)

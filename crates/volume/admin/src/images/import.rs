@@ -136,7 +136,6 @@ pub async fn import_export(
     }
     arrivals::check_limit(bandwidth_limit)?;
     check_new_name(local, &request.name).await?;
-    arrivals::check_level(&local.cluster).await?;
     let (origin, disk_size) = arrivals::nbd::probe(uri).await?;
     if !(1..=DISK_SIZE_MAX).contains(&disk_size) {
         return Err(Error::Refused(format!("{uri} has {disk_size} bytes, and a disk has 1 to 1 PiB")).into());

@@ -11,15 +11,12 @@ use cairn_env_real::trust::{Password, Roster};
 use cairn_macros::boxed;
 use cairn_service::cluster_secret;
 use cairn_service::secrets::{WRAPPING, Wrapping};
-use cairn_types::{Level, Timestamp};
+use cairn_types::Timestamp;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::envelope;
+use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::services::{Transaction, Write};
-use cairn_wire::mds::{Severity, ask};
-
-/// A process of an earlier level knows only the first cluster secret.
-const RENEWAL_LEVEL: Level = Level(7);
 
 /// Whether a new password admits hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +30,6 @@ struct Change {
     own: ClusterKey,
     new: ClusterKey,
     admission: Admission,
-    renews_secret: bool,
 }
 
 impl Change {
@@ -49,9 +45,7 @@ impl Change {
         if roster.retired.contains(&retired_hash(&self.new)) {
             return Err(Error::Refused("the cluster has had that password; choose a new one".to_owned()));
         }
-        if self.renews_secret {
-            roster.renew_secret(&self.own);
-        }
+        roster.renew_secret(&self.own);
         let Some(stored) = roster.enroll_password(&self.own, &self.new) else {
             return Err(Error::Refused("this host cannot open the stored secrets; use another one".to_owned()));
         };
@@ -64,12 +58,6 @@ impl Change {
         roster.generation += 1;
         Ok(())
     }
-}
-
-/// False during an upgrade, when a new password leaves the cluster secret as it is.
-#[boxed]
-pub async fn renews_secret(local: &Local) -> Result<bool> {
-    Ok(local.client.ask(ask::Levels).await?.cluster >= RENEWAL_LEVEL)
 }
 
 /// Sets the password that admits new hosts, and that opens the secrets in later backups of the metadata. Hosts that
@@ -91,7 +79,7 @@ pub async fn set_password(local: &Local, password: String, admission: Admission)
     tokio::time::sleep((roster::PERIOD * 3 / 2).saturating_sub(since)).await;
 
     let own = local.client.trust().cluster_key().clone();
-    let roster = commit(local, &Change { own, new, admission, renews_secret: renews_secret(local).await? }).await?;
+    let roster = commit(local, &Change { own, new, admission }).await?;
     let rewrapped = secrets::rewrap_outdated(local, cluster_secret::current(&roster)).await;
     rewrapped.map_err(|error| Error::Partial(Box::new(error)))?;
     Ok(describe(local, roster))
@@ -101,11 +89,6 @@ async fn commit(local: &Local, change: &Change) -> Result<Roster> {
     let wrapping = keys::store(local).get::<Wrapping>(WRAPPING).await?;
     let revision = wrapping.as_ref().map_or(0, |stored| stored.revision);
     let wrapping = wrapping.filter(|stored| KeyId::parse(&stored.value.id).is_some_and(cluster_secret::is_id));
-    let text = if change.renews_secret {
-        "the cluster password was changed"
-    } else {
-        "the cluster password was changed; earlier ones open its secrets until it is changed after the upgrade"
-    };
     let prepare = |roster: &mut Roster| {
         change.apply(roster)?;
         let renewed = wrapping.iter().map(|stored| {
@@ -115,7 +98,7 @@ async fn commit(local: &Local, change: &Change) -> Result<Roster> {
         Ok::<_, Error>(Transaction {
             conditions: vec![(WRAPPING.to_owned(), revision)],
             writes: renewed.collect(),
-            events: Vec::from_iter(event(Severity::Info, "SEC-1003", text)),
+            events: Vec::from_iter(event(Severity::Info, "SEC-1003", "the cluster password was changed")),
         })
     };
     roster::update_with(&local.client, prepare).await
@@ -129,29 +112,21 @@ mod tests {
         ClusterKey::from_bytes([byte; 32])
     }
 
-    fn change(new: u8, admission: Admission, renews_secret: bool) -> Change {
-        Change { own: key(1), new: key(new), admission, renews_secret }
+    fn change(new: u8, admission: Admission) -> Change {
+        Change { own: key(1), new: key(new), admission }
     }
 
     #[test]
     fn a_disabled_password_stays_so_unless_it_is_enabled() {
         let mut roster = Roster { tls: true, password: Password::Disabled, ..Roster::default() };
         roster.retired.insert(retired_hash(&key(1)));
-        change(2, Admission::Unchanged, true).apply(&mut roster).unwrap();
+        change(2, Admission::Unchanged).apply(&mut roster).unwrap();
         assert!(roster.password == Password::Disabled && roster.was_renewed_for(&key(2)));
         for used in [1, 2] {
-            assert!(change(used, Admission::Enabled, true).apply(&mut roster.clone()).is_err());
+            assert!(change(used, Admission::Enabled).apply(&mut roster.clone()).is_err());
         }
-        change(3, Admission::Enabled, true).apply(&mut roster).unwrap();
-        change(4, Admission::Unchanged, true).apply(&mut roster).unwrap();
+        change(3, Admission::Enabled).apply(&mut roster).unwrap();
+        change(4, Admission::Unchanged).apply(&mut roster).unwrap();
         assert!(roster.password_key(&key(1)) == Some(key(4)));
-    }
-
-    #[test]
-    fn a_change_during_an_upgrade_adds_no_field_to_the_roster() {
-        let mut roster = Roster { tls: true, ..Roster::default() };
-        change(2, Admission::Unchanged, false).apply(&mut roster).unwrap();
-        assert!(roster.current_secret.is_none() && roster.renewals.is_empty());
-        assert!(roster.password_key(&key(1)) == Some(key(2)));
     }
 }

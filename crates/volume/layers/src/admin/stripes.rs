@@ -3,7 +3,6 @@
 use crate::{Cluster, Error};
 use cairn_macros::boxed;
 use cairn_types::VolumeId;
-use cairn_wire::mds::MdsError;
 use cairn_wire::mds::ask::layers::stripes;
 use cairn_wire::mds::compression::CompressedBytes;
 use cairn_wire::mds::stripes::{SealEffort, SealPlan, ShardEntry, StripeCounts};
@@ -28,13 +27,10 @@ impl Cluster {
         self.ask(stripes::Counts).await
     }
 
-    /// Sums over the compressed layers of a volume, or of the cluster. One that is not finalized has none.
+    /// Sums over the compressed layers of a volume, or of the cluster.
     #[boxed]
     pub async fn compressed(&self, volume: Option<VolumeId>) -> Result<CompressedBytes, Error> {
-        match self.ask(stripes::Compressed { volume }).await {
-            Err(Error::Mds(MdsError::Refused(_))) => Ok(CompressedBytes::default()),
-            other => other,
-        }
+        self.ask(stripes::Compressed { volume }).await
     }
 
     /// The shards of a group of the sealed layer with this data volume; [`Error::Stale`] if the layer was replaced.

@@ -13,7 +13,7 @@ use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_env::block::Extent;
 use cairn_types::{LayerId, VolumeId};
-use cairn_wire::mds::arrivals::{ARRIVALS_LEVEL, ArrivalInfo, Plan};
+use cairn_wire::mds::arrivals::{ArrivalInfo, Plan};
 use cairn_wire::mds::ask;
 use futures::future::LocalBoxFuture;
 use std::ops::Range;
@@ -63,14 +63,6 @@ impl Cluster {
         Ok(self.ask(ask::layers::arrivals::Begin { volume, base, size, marker, snapshot, plan }).await?.layer)
     }
 
-    /// Whether the cluster is at a level at which layers can arrive.
-    ///
-    /// # Errors
-    /// [`Error::Mds`].
-    pub async fn knows_arrivals(&self) -> Result<bool, Error> {
-        Ok(self.ask(ask::Levels).await?.cluster >= ARRIVALS_LEVEL)
-    }
-
     /// All arriving layers, oldest first.
     ///
     /// # Errors
@@ -78,9 +70,6 @@ impl Cluster {
     #[cairn_macros::boxed]
     pub async fn arrivals(&self) -> Result<Vec<ArrivalInfo>, Error> {
         let mut all = Vec::<ArrivalInfo>::new();
-        if !self.knows_arrivals().await? {
-            return Ok(all);
-        }
         loop {
             let after = all.last().map_or(LayerId(0), |last| last.layer);
             let page = self.ask(ask::layers::arrivals::List { after }).await?;

@@ -107,7 +107,7 @@ impl<'a> Volumes<'a> {
         Ok(())
     }
 
-    /// Opens the volumes that the previous process has closed. One of release 0.5.0 has left no claims.
+    /// Opens the volumes that the previous process has closed. It may have been unable to store their claims.
     pub async fn resume(&mut self, exports: &[ExportState]) -> Result<()> {
         let earlier = self.settings.earlier_claims(&self.own.site, Server::Nbd).await?;
         let mut claims = Vec::new();
