@@ -21,7 +21,7 @@ from lab import SOURCES, Host, call, wait
 from procedures import MOUNT, Site
 from watching import play
 
-FIRST_LEVEL = 6
+FIRST_LEVEL = 7
 SECOND_PACKAGE = "cairn-second.deb"
 UNIT_MOUNT = "/mnt/unit"
 BUSY_MOUNT = "/mnt/busy"

@@ -79,8 +79,7 @@ class Site:
             named = {"each host": self.members, "any host": self.members[:1]}
             for host in named.get(place) or [self.node[int(place[4:])]]:
                 if "node init" in command:
-                    # The last release lacks the option, and does not harden unasked.
-                    if not self.is_hardened and "--accept-unsafe" in host.run("cairn node init --help"):
+                    if not self.is_hardened:
                         command += "".join(f" --accept-unsafe {setting}" for setting in UNSAFE_SETTINGS)
                     output = host.run(command, "a password\n")
                 else:
@@ -415,7 +414,7 @@ def main() -> None:
         try:
             package = lab.package(args.binary.resolve())
             site = Site(lab, lab.package(Path(args.old[0]), args.old[1]) if args.old else package)
-            site.is_hardened = not args.old
+            site.is_hardened = True
             said = site.set_up()
             if args.old:
                 upgrade(site, package)

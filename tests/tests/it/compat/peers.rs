@@ -98,11 +98,8 @@ impl Peers {
             self.wait_for_mirror();
             self.write(from, "mirrored");
             self.wait_for_mirror();
-            let is_upgraded = from == NEW && self.new_program != self.old_program;
-            self.done(
-                from,
-                if is_upgraded { "replication failback mirrored" } else { "replication switchover mirrored" },
-            );
+            let verb = if from == OLD { "switchover" } else { "failback" };
+            self.done(from, &format!("replication {verb} mirrored"));
             self.assert_has_last_write(to, "mirrored");
         }
     }

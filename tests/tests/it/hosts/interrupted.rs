@@ -349,7 +349,7 @@ const PROCEDURES: [Procedure; 15] = [
         },
         places: &[],
         servers: (1, 1),
-        effect: "level 7,",
+        effect: "level 8,",
     },
     Procedure {
         name: "node new-id",
