@@ -7,12 +7,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
+pub const TEST_THREADS: &str = "NEXTEST_TEST_THREADS";
 /// The group `system` in `.config/nextest.toml` runs no more tests at once.
 const SYSTEM_TESTS_MAX: usize = 8;
-/// A build from nothing.
-const BUILD_DISK_GIB: u64 = 8;
-/// Cargo runs one compiler for each core, but only a few crates are large.
-const BUILD_MEMORY_GIB: u64 = 5;
+/// A build from nothing. Cargo runs one compiler for each core, but only a few crates are large.
+const BUILD: Amount = Amount { disk_gib: 8, memory_gib: 5 };
 /// See statfs(2).
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 
@@ -45,29 +44,31 @@ impl Needs {
     pub const SOAK: Self =
         Self { shared: Amount { disk_gib: 0, memory_gib: 2 }, per_test: Amount { disk_gib: 11, memory_gib: 3 } };
 
-    /// Fails unless there is room for the build, and then for one test.
+    /// Fails unless there is room for the build, and then for the tests.
     pub fn check_before_build(self) -> Result<(), String> {
-        let target = crate::target::dir();
+        let threads = threads_of_user()?.unwrap_or(1);
         let mut free = Free::in_dir(scratch_dir())?;
-        if !crate::steps::built("cairn").exists() {
-            let build = Amount { disk_gib: BUILD_DISK_GIB, memory_gib: BUILD_MEMORY_GIB };
-            Free::in_dir(target.clone())?.require(build, "the build", "CARGO_TARGET_DIR")?;
-            if device_of(&target)? == device_of(&free.dir)? {
-                free.amount.disk_gib = free.amount.disk_gib.saturating_sub(BUILD_DISK_GIB);
-                return self.require(&free, 1).map_err(|why| format!("after a build of {BUILD_DISK_GIB} GiB, {why}"));
-            }
+        if crate::steps::built("cairn").exists() {
+            return self.require(&free, threads);
         }
-        self.require(&free, 1)
+        let target = Free::in_dir(crate::target::dir())?;
+        target.require(BUILD, "the build", "CARGO_TARGET_DIR")?;
+        if target.is_tmpfs {
+            free.amount.memory_gib = free.amount.memory_gib.saturating_sub(BUILD.disk_gib);
+        }
+        if device_of(&target.dir)? == device_of(&free.dir)? {
+            free.amount.disk_gib = free.amount.disk_gib.saturating_sub(BUILD.disk_gib);
+        }
+        let after_build = |why| format!("with {} GiB set aside for the build:\n{why}", BUILD.disk_gib);
+        self.require(&free, threads).map_err(after_build)
     }
 
-    /// Fails unless `threads` tests fit at once.
-    pub fn check(self, threads: usize) -> Result<(), String> {
-        self.require(&Free::in_dir(scratch_dir())?, threads)
-    }
-
-    /// Returns `wanted`, or fewer threads if their tests do not fit.
-    pub fn limit_threads(self, wanted: usize) -> Result<usize, String> {
+    /// How many tests run at once: what the user has set, or `wanted`, or fewer if their clusters do not fit.
+    pub fn threads(self, wanted: usize) -> Result<usize, String> {
         let free = Free::in_dir(scratch_dir())?;
+        if let Some(threads) = threads_of_user()? {
+            return self.require(&free, threads).map(|()| threads);
+        }
         let threads = self.threads_within(&free, wanted)?;
         if let Err(why) = self.require(&free, wanted) {
             println!("running {threads} tests at once, because {why}");
@@ -130,6 +131,11 @@ impl Free {
 /// Where system tests put their clusters: `CAIRN_TEST_DIR`, or the directory for temporary files.
 pub fn scratch_dir() -> PathBuf {
     std::env::var_os("CAIRN_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from)
+}
+
+fn threads_of_user() -> Result<Option<usize>, String> {
+    let parse = |text: String| text.parse().map_err(|_| format!("{TEST_THREADS} must be a number, not {text:?}"));
+    std::env::var(TEST_THREADS).ok().map(parse).transpose()
 }
 
 fn device_of(dir: &Path) -> Result<u64, String> {

@@ -2,7 +2,7 @@
 
 use crate::hangs::HangLimits;
 use crate::isolation;
-use crate::resources::Needs;
+use crate::resources::{Needs, TEST_THREADS};
 use crate::shared_cluster::SharedCluster;
 use crate::target::{self, Target};
 use std::collections::BTreeSet;
@@ -18,7 +18,6 @@ pub type Outcome = Result<(), String>;
 pub const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
-const TEST_THREADS: &str = "NEXTEST_TEST_THREADS";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 7;
 /// The same at full size, where tests wait less, and one with several clusters takes up to 8 GiB of disk.
@@ -186,15 +185,13 @@ pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command
     Ok(command)
 }
 
-/// How many tests run at once: what the user has set, or what the cores, the disk and the memory allow.
+/// How many tests run at once, by the cores, the free disk space and the memory.
 fn test_threads(profile: &str) -> Result<usize, String> {
-    let needs = if profile == "soak" { Needs::SOAK } else { Needs::GATE };
-    if let Ok(text) = std::env::var(TEST_THREADS) {
-        let threads = text.parse().map_err(|_| format!("{TEST_THREADS} must be a number, not {text:?}"))?;
-        return needs.check(threads).map(|()| threads);
-    }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    needs.limit_threads(cores + if profile == "soak" { WAITING_SOAK_TESTS } else { WAITING_TESTS })
+    match profile {
+        "soak" => Needs::SOAK.threads(cores + WAITING_SOAK_TESTS),
+        _ => Needs::GATE.threads(cores + WAITING_TESTS),
+    }
 }
 
 /// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.
