@@ -133,6 +133,9 @@ class Lab:
     def cut_power(self, hosts: list["Host"]) -> None:
         """All at the same moment: no host sees another one fail, and what was not flushed is lost."""
         running = [host for host in hosts if host.is_running()]
+        # Cgroups are those of the machine, but the soak has its own directory of network namespaces.
+        if running and not Path("/run/netns", self.name).exists():
+            raise RuntimeError(f"the lab in {self.dir} was started elsewhere; end it there with `lab.py down`")
         for host in running:
             (host.cgroup / "payload/cgroup.freeze").write_text("1")
             call("ip", "-n", self.name, "link", "set", host.name, "down")

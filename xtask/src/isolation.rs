@@ -36,8 +36,8 @@ fn check_available() -> Result<(), String> {
     };
     Err(format!(
         "the tests kill processes, so they run only in a PID namespace of their own, and none could be made: {cause}\n\
-         Run them as root, in a privileged container, or with unprivileged user namespaces allowed. `cargo test` needs \
-         no namespace."
+         Run them as root, in a privileged container, or with unprivileged user namespaces allowed. The root of a \
+         chroot must be a mount point. `cargo test` needs no namespace."
     ))
 }
 

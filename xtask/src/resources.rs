@@ -10,7 +10,8 @@ use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 pub const TEST_THREADS: &str = "NEXTEST_TEST_THREADS";
 /// The group `system` in `.config/nextest.toml` runs no more tests at once.
 const SYSTEM_TESTS_MAX: usize = 8;
-/// A build from nothing. Cargo runs one compiler for each core, but only a few crates are large.
+/// A build from nothing, which a new version or toolchain makes beside the old one. Cargo runs one compiler for each
+/// core, but only a few crates are large.
 const BUILD: Amount = Amount { disk_gib: 8, memory_gib: 5 };
 /// See statfs(2).
 const TMPFS_MAGIC: i64 = 0x0102_1994;
@@ -48,9 +49,6 @@ impl Needs {
     pub fn check_before_build(self) -> Result<(), String> {
         let threads = threads_of_user()?.unwrap_or(1);
         let mut free = Free::in_dir(scratch_dir())?;
-        if crate::steps::built("cairn").exists() {
-            return self.require(&free, threads);
-        }
         let target = Free::in_dir(crate::target::dir())?;
         target.require(BUILD, "the build", "CARGO_TARGET_DIR")?;
         if target.is_tmpfs {

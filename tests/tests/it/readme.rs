@@ -137,7 +137,7 @@ fn the_first_command_runs_a_cluster_from_nothing_without_node() {
         shell
     };
     // The same build as that of `cargo run`, which takes longer than a wait may.
-    process::run(&mut typed("cargo build"), 3 * HANGS).must_succeed("cargo build");
+    process::run(&mut typed("cargo build --bin cairn"), 3 * HANGS).must_succeed("cargo build");
 
     let quickstart = Terminal::quickstart(&mut typed(&first_block("sh")[0]), &scratch.path().join("log"));
     for part in [SLOW_BUILD, NO_CONSOLE] {

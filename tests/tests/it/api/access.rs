@@ -45,14 +45,14 @@ fn tokens_end_with_the_token_that_made_them(admin: &Api) {
 
 #[test]
 fn every_operation_needs_a_login_and_its_role() {
-    let cluster = Cluster::shared();
+    let cluster = Cluster::start_unprivileged(HANGS);
     let admin = Api::of(&cluster);
     let viewer = admin.with_role("viewer");
     let operator = admin.with_role("operator");
     let forged =
         admin.with_token(&format!("cairn_{}_{}", admin.list("/tokens")[0]["id"].as_str().expect("id"), "0".repeat(64)));
     for (method, route) in operations(&admin).into_iter().filter(|(_, route)| !route.contains("/session")) {
-        // Nothing has this id, so a check that is missing does no harm to the shared cluster.
+        // Nothing has this id, so a check that is missing changes no real thing.
         let path: Vec<&str> =
             route.split('/').map(|part| if part.starts_with('{') { "4000000000" } else { part }).collect();
         let send = |api: &Api| api.send(&method, &path.join("/"), (method != "GET").then_some("{}"));
