@@ -2,7 +2,7 @@
 //!
 //! `tests/fixtures/make.py` made the archives. Each has an `expected.json` that says what it contains.
 
-use super::release::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use super::release::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use super::{assert_none, workspace};
 use crate::by_hand::{Node, active, free_addrs, voters};
 use crate::{needs, needs_fuse};
@@ -21,7 +21,7 @@ use std::process::Command;
 const BLOCK: usize = 4096;
 const CHUNK_SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 /// A cluster that was stored at a lower level raises itself to this one before it serves.
-const SERVING_LEVEL_MIN: u64 = 6;
+const SERVING_LEVEL_MIN: u64 = 7;
 /// From this level on, the chunk of 1 MiB with the header of each layer is not used space.
 const USED_SPACE_LEVEL: u64 = 5;
 
@@ -329,6 +329,12 @@ fn a_metadata_backup_and_a_scan_file_of_0_5_0_restore_the_cluster() {
 }
 
 #[test]
+#[ignore = "soak"]
+fn a_metadata_backup_and_a_scan_file_of_0_6_0_restore_the_cluster() {
+    is_restored(V0_6_0, "layers.tar.xz");
+}
+
+#[test]
 fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
     needs!("tar", "xz");
     needs_fuse!();
@@ -409,6 +415,11 @@ fn a_damaged_cluster_of_0_4_0_opens_with_every_new_kind_of_record_resumes_its_wo
 #[test]
 fn a_cluster_of_0_5_0_with_tenants_opens_with_every_new_kind_of_record_resumes_its_work_and_is_upgraded() {
     check_in_namespaces(&V0_5_0.file("tenants.tar.xz"));
+}
+
+#[test]
+fn two_killed_clusters_of_0_6_0_open_with_every_new_kind_of_record_resume_their_transfers_and_are_upgraded() {
+    check_in_namespaces(&V0_6_0.file("customers.tar.xz"));
 }
 
 #[test]
