@@ -3,6 +3,7 @@
 use super::script::{Script, fields, record};
 use super::snapshot::{Facts, assert_verdicts};
 use crate::by_hand::{PASSWORD, active, first_mds};
+use crate::needs;
 use cairn_tests::process::Outcome;
 
 const MOUNT_OPTIONS: &str = "log=log,fsname=f,threads=2,lease-wait=5,lease_wait=5,subtype=s,comment=c,context=c,x,\
@@ -142,6 +143,17 @@ fn exit_codes_and_json_fields_of_the_commands_for_files_objects_and_backups_are_
         mirrors agents damage";
     topics.split(' ').for_each(|topic| script.run_file(&format!("{topic}.txt")));
     script.assert_kept("data.txt");
+}
+
+#[test]
+fn exit_codes_and_json_fields_of_the_commands_for_customers_feeds_and_arrivals_are_kept() {
+    needs!("openssl");
+    let mut script = Script::new(14);
+    script.run_file("peers.txt");
+    script.facts.clear();
+    let topics = "customers websites feeds versions arrivals compression certificates repeats bills recovery";
+    topics.split(' ').for_each(|topic| script.run_file(&format!("{topic}.txt")));
+    script.assert_kept("customers.txt");
 }
 
 #[test]

@@ -15,8 +15,8 @@
 //! | `bucket ADDRESS USER NAME` | Creates an S3 bucket. |
 //! | `lock ADDRESS EXPORT FILE` | Creates and locks a file over NFSv4. |
 //!
-//! `ADDR0`, `ADDR1` and so on are addresses, `@FILE` is the content of a file, `$ROOT` is the working directory,
-//! and `$STAND_INS` is `scripts/`.
+//! `ADDR0`, `ADDR1` and so on are addresses, which a path may follow. `@FILE` is the content of a file, `$ROOT` is the
+//! working directory, and `$STAND_INS` is `scripts/`.
 
 use super::snapshot::{Facts, assert_kept, is_recording};
 use super::workspace;
@@ -170,8 +170,10 @@ impl Script {
     }
 
     fn expand(&self, word: &str) -> String {
-        if let Some((before, number)) = word.split_once("ADDR") {
-            return before.to_owned() + &self.addrs[number.parse::<usize>().expect("a number")];
+        if let Some((before, rest)) = word.split_once("ADDR") {
+            let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            let addr = &self.addrs[number.parse::<usize>().expect("a number")];
+            return format!("{before}{addr}{path}");
         }
         match word.split_once('@').filter(|(before, _)| before.is_empty() || before.ends_with('=')) {
             Some((before, file)) => {
