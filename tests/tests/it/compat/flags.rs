@@ -3,7 +3,6 @@
 use super::snapshot::{EXISTS, Facts, assert_kept, differences, is_recording};
 use cairn_tests::process::{self, HANGS};
 use std::collections::BTreeMap;
-use std::process::Command;
 
 /// The entries under all headings for which `wanted` is true: what is typed, and the description on one line.
 fn entries(help: &str, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
@@ -68,14 +67,14 @@ fn facts_of(command: &str, help: &str) -> Vec<String> {
 }
 
 fn collect(command: &str, facts: &mut Facts) {
-    let mut cairn = Command::new(process::binary());
+    let mut cairn = process::unprivileged(process::binary());
     cairn.args(command.split(' ').skip(1)).arg("-h").env("COLUMNS", "100").env("NO_COLOR", "1");
     let help = process::run(&mut cairn, HANGS).must_succeed(command);
     facts.extend(facts_of(command, &help));
     // The root names its commands, and the aliases of all, under headings of their own.
     let commands = match command {
         "cairn" => {
-            let all = process::run(Command::new(process::binary()).args(["help", "--all"]), HANGS);
+            let all = process::run(process::unprivileged(process::binary()).args(["help", "--all"]), HANGS);
             entries(&all.must_succeed("help --all"), |_| true)
         }
         _ => entries(&help, |heading| heading == "Commands"),
