@@ -5,7 +5,7 @@ use crate::exit::usage;
 use crate::verbs::{self, Verb};
 use crate::{Cli, Report, error_code};
 use anyhow::Result;
-use cairn_admin::Code;
+use cairn_admin::{Code, Local};
 use cairn_hosts::services;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Parser};
 use serde_json::{Value, json};
@@ -201,8 +201,12 @@ impl Search<'_> {
 
     /// Each volume must have it.
     fn snapshots(&self) -> Result<Option<Report>> {
-        let mut volumes = self.words("words");
-        let name = self.word("name").or_else(|| volumes.pop()).unwrap_or_default();
+        let words = self.words("words");
+        let named = self.word("name");
+        let group = self.arguments.get_flag("group");
+        let (names, name) = verbs::snapshot::split_words(&words, group, named.as_deref())?;
+        let expand = async |local: &Local| Ok(verbs::snapshot::expand_lists(&local.cluster, &names, group).await);
+        let volumes = self.context.with_local(expand)?;
         let mut found = Vec::new();
         for volume in &volumes {
             let Some(snapshot) = self.show([format!("{volume}@{name}")])? else { return Ok(None) };

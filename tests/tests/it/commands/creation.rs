@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 /// They need another cluster, a manager, systemd or HA.
 const NOT_RUN: [&str; 7] = ["disk", "export", "ha", "msm user", "peer", "replication", "service"];
 
-const SET_UP: [&str; 32] = [
+const SET_UP: [&str; 34] = [
     "volume create v 1M",
     "volume create w 1M",
     "volume create x 1M",
     "snapshot create v s",
     "snapshot create --group v w --name both",
+    "snapshot create w@joined",
+    "snapshot create --group v,w listed",
     "template create gold replicas=3",
     "policy create p --keep daily=1",
     "key create k --file %/secret",

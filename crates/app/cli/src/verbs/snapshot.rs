@@ -175,31 +175,41 @@ pub(super) async fn finished(cluster: &Cluster, name: &str) -> Result<SnapshotIn
     Ok(snapshot)
 }
 
-fn create(context: &Context, words: &[String], group: bool, named: Option<&str>, freeze: bool) -> Result<Report> {
-    let may_be_volume = named.is_none() && words.len() > 1;
+/// The volumes and the name that the words of `snapshot create` give.
+pub fn split_words<'a>(words: &'a [String], group: bool, named: Option<&'a str>) -> Result<(Vec<&'a str>, &'a str)> {
     let words: Vec<&str> = match (words, named) {
         ([one], None) => one.rsplit_once('@').map_or(vec![one], |(volume, name)| vec![volume, name]),
         _ => words.iter().map(String::as_str).chain(named).collect(),
     };
-    let (name, names) = match words.split_last() {
-        Some((_, [])) | None => {
-            return Err(usage("give a volume and a name, as in `cairn snapshot create vm1 monday`"));
+    match words.split_last() {
+        Some((_, [])) | None => Err(usage("give a volume and a name, as in `cairn snapshot create vm1 monday`")),
+        Some((_, [_, _, ..])) if !group => Err(usage("add --group to take several volumes at one instant")),
+        Some((name, volumes)) => Ok((volumes.to_vec(), name)),
+    }
+}
+
+/// In a group, a word with commas is a list of volumes, unless a volume has that name.
+pub async fn expand_lists(cluster: &Cluster, words: &[&str], group: bool) -> Vec<String> {
+    let mut volumes = Vec::new();
+    for &word in words {
+        if group && word.contains(',') && cluster.volume(word).await.is_err() {
+            volumes.extend(word.split(',').map(|name| name.trim().to_owned()));
+        } else {
+            volumes.push(word.to_owned());
         }
-        Some((_, [_, _, ..])) if !group => return Err(usage("add --group to take several volumes at one instant")),
-        Some(split) => split,
-    };
+    }
+    volumes
+}
+
+fn create(context: &Context, words: &[String], group: bool, named: Option<&str>, freeze: bool) -> Result<Report> {
+    let may_be_volume = named.is_none() && words.len() > 1;
+    let (names, name) = split_words(words, group, named)?;
     context.with_local(async |local| {
         let cluster = &local.cluster;
         if may_be_volume {
-            check_name_is_no_volume(cluster, names, name, group).await?;
+            check_name_is_no_volume(cluster, &names, name, group).await?;
         }
-        let mut volumes: Vec<String> = Vec::new();
-        for word in names {
-            let list = group && word.contains(',') && cluster.volume(word).await.is_err();
-            for name in if list { word.split(',').map(str::trim).collect() } else { vec![*word] } {
-                volumes.push(name.to_owned());
-            }
-        }
+        let volumes = expand_lists(cluster, &names, group).await;
         let snapshots = freeze::snapshot(local, &Scope::ALL, &volumes, name, freeze).await?.describe()?;
         Ok(if group {
             Report::new(snapshots, |snapshots| snapshots.iter().for_each(list::print_one))
