@@ -12,7 +12,7 @@ pub const TEST_THREADS: &str = "NEXTEST_TEST_THREADS";
 const SYSTEM_TESTS_MAX: usize = 8;
 /// A build from nothing, which a new version or toolchain makes beside the old one. Cargo runs one compiler for each
 /// core, but only a few crates are large.
-const BUILD: Amount = Amount { disk_gib: 8, memory_gib: 5 };
+const BUILD: Amount = Amount { disk_gib: 6, memory_gib: 5 };
 /// See statfs(2).
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 
