@@ -81,11 +81,22 @@ impl Fixture {
         if fixture.stored_level() < USED_SPACE_LEVEL {
             fixture.expect_used_space_without_headers();
         }
+        // No maker has set it, and release 0.6.0 has changed its default.
+        fixture.replace_expected("/commands/get-config/gen.trash_default", json!("1"));
+        // The maker of 0.6.0 has recorded its own NBD connection, which ended before the cluster stopped.
+        fixture.replace_expected("/commands/volume info disk/dependents", json!([]));
         fixture
     }
 
     fn stored_level(&self) -> u64 {
         self.expected["level"].as_u64().expect("a level")
+    }
+
+    /// Does nothing if the fixture's release did not have that field.
+    fn replace_expected(&mut self, pointer: &str, value: Value) {
+        if let Some(expected) = self.expected.pointer_mut(pointer) {
+            *expected = value;
+        }
     }
 
     fn expect_used_space_without_headers(&mut self) {
