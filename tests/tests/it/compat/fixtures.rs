@@ -83,8 +83,6 @@ impl Fixture {
         }
         // No maker has set it, and release 0.6.0 has changed its default.
         fixture.replace_expected("/commands/get-config/gen.trash_default", json!("1"));
-        // The maker of 0.6.0 has recorded its own NBD connection, which ended before the cluster stopped.
-        fixture.replace_expected("/commands/volume info disk/dependents", json!([]));
         fixture
     }
 
@@ -306,6 +304,10 @@ fn is_restored(release: Release, name: &str) {
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
+    // The maker's NBD clients have claimed these. A recovery ends a volume's continuity, which voids its claims.
+    for volume in ["disk", "layered"] {
+        fixture.replace_expected(&format!("/commands/volume info {volume}/dependents"), json!([]));
+    }
     fixture.start();
     fixture.node.done(&["set-config", "mds.recovery.hold=0", "--yes"]);
     fixture.check_and_upgrade();
