@@ -52,6 +52,8 @@ fn every_query_of_the_dashboard_has_an_answer_in_a_real_prometheus() {
         return;
     }
     let cluster = Cluster::start(HANGS);
+    cluster.cairn(&["project", "create", "acme", "--quota", "100G"]).must_succeed("project create");
+    cluster.cairn(&["volume", "set", "demo", "tag.cairn.project=acme"]).must_succeed("volume set");
     let api = Api::of(&cluster);
     let listen = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
     let target = api.url.trim_start_matches("http://");
