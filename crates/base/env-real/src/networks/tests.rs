@@ -41,6 +41,15 @@ fn run(test: impl Future<Output = ()>) {
     crate::block_on_local(async { tokio::time::timeout(Duration::from_secs(120), test).await }).unwrap().unwrap();
 }
 
+/// As [`run`], for a test that drops packets. Newer kernels let only a privileged process filter a TCP socket.
+fn run_with_filters(test: impl Future<Output = ()>) {
+    let probe = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    if drop_all_packets(probe.as_fd()).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) {
+        return cairn_testkit::skip("filtering a TCP socket takes root on this kernel");
+    }
+    run(test);
+}
+
 impl End {
     fn new(socket: TcpStream, trust: &Arc<Trust>, end: LinkEnd) -> Self {
         spare::prepare(&socket).unwrap();
@@ -135,7 +144,7 @@ impl Link {
 
 #[test]
 fn every_byte_arrives_once_while_the_networks_fail_in_turn_in_one_direction_or_both() {
-    run(async {
+    run_with_filters(async {
         let mut link = Link::open(71, false).await;
         link.add_network().await;
         let Link { dialer, acceptor, .. } = &mut link;
@@ -156,7 +165,7 @@ fn every_byte_arrives_once_while_the_networks_fail_in_turn_in_one_direction_or_b
 
 #[test]
 fn the_acceptor_moves_a_link_whose_dialer_only_waits() {
-    run(async {
+    run_with_filters(async {
         let mut link = Link::open(72, false).await;
         link.add_network().await;
         cut(&link.dialer.write);
@@ -168,7 +177,7 @@ fn the_acceptor_moves_a_link_whose_dialer_only_waits() {
 
 #[test]
 fn a_move_to_a_dead_spare_connection_is_repeated_over_a_new_one() {
-    run(async {
+    run_with_filters(async {
         let mut link = Link::open(73, false).await;
         drop_all_packets(link.add_network().await.as_fd()).unwrap();
         cut(&link.acceptor.write);
@@ -218,7 +227,7 @@ fn a_greeting_is_accepted_once_and_only_with_the_key_of_its_link() {
 
 #[test]
 fn a_new_connection_takes_the_network_that_answers() {
-    run(async {
+    run_with_filters(async {
         Link::open(76, false).await.add_network().await;
         let port = cairn_testkit::reserve_port();
         let addrs = Side::BOTH.map(|side| SocketAddr::new(address(76, side, 3), port));
