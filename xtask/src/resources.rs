@@ -3,6 +3,7 @@
 //! A cluster allocates its space when it starts. A task that cannot run even one test is refused, so that it fills
 //! neither the disk nor the memory of its host.
 
+use std::num::NonZeroUsize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
@@ -48,7 +49,11 @@ impl Needs {
     /// Fails unless there is room for the build, and then for the tests.
     pub fn check_before_build(self) -> Result<(), String> {
         let threads = threads_of_user()?.unwrap_or(1);
-        let mut free = Free::in_dir(scratch_dir())?;
+        let dir = scratch_dir();
+        tempfile::tempdir_in(&dir)
+            .map_err(|error| format!("the tests cannot use {}: {error}; set CAIRN_TEST_DIR", dir.display()))?;
+        let mut free = Free::in_dir(dir)?;
+        self.require(&free, threads)?;
         let target = Free::in_dir(crate::target::dir())?;
         target.require(BUILD, "the build", "CARGO_TARGET_DIR")?;
         if target.is_tmpfs {
@@ -95,7 +100,9 @@ impl Free {
         let figures = rustix::fs::statfs(&dir);
         let figures = figures.map_err(|error| format!("read the free space of {}: {error}", dir.display()))?;
         let disk_gib = (figures.f_bavail * figures.f_frsize.unsigned_abs()) >> 30;
-        let amount = Amount { disk_gib, memory_gib: available_memory_bytes()? >> 30 };
+        // Rounded, so that a cgroup with exactly the stated limit is enough.
+        let memory_gib = (available_memory_bytes()? + (1 << 29)) >> 30;
+        let amount = Amount { disk_gib, memory_gib };
         Ok(Self { dir, amount, is_tmpfs: figures.f_type == TMPFS_MAGIC })
     }
 
@@ -132,7 +139,9 @@ pub fn scratch_dir() -> PathBuf {
 }
 
 fn threads_of_user() -> Result<Option<usize>, String> {
-    let parse = |text: String| text.parse().map_err(|_| format!("{TEST_THREADS} must be a number, not {text:?}"));
+    let parse = |text: String| {
+        text.parse().map(NonZeroUsize::get).map_err(|_| format!("{TEST_THREADS} must be 1 or more, not {text:?}"))
+    };
     std::env::var(TEST_THREADS).ok().map(parse).transpose()
 }
 

@@ -49,6 +49,10 @@ impl Target {
         if !dir.join("CACHEDIR.TAG").exists() {
             fs::write(dir.join("CACHEDIR.TAG"), "Signature: 8a477f597d28d172789f06886806bc55\n")?;
         }
+        // Inside a checkout, its files would count as sources.
+        if !dir.join(".gitignore").exists() {
+            fs::write(dir.join(".gitignore"), "*\n")?;
+        }
         let lock = File::create(dir.join("ci.lock"))?;
         if lock.try_lock().is_err() {
             println!("waiting for another task that uses {}; set CARGO_TARGET_DIR to run beside it", dir.display());
