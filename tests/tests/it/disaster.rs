@@ -51,6 +51,10 @@ fn load() -> Loaded {
     file.run_steps(&mut stamped, BLOCK_COUNT, size(100, 300));
     volume.flush(&mut nbd).expect("flush");
     file.flush(&mut stamped).expect("fsync");
+    // A guest that the recovered metadata still list would keep the export failing until `volume detach`.
+    drop(nbd);
+    let has_no_guest = |info: &Value| info["dependents"].as_array().is_some_and(Vec::is_empty);
+    poll("the guest is gone", HANGS, || cluster.json(&["volume", "info", "demo"]).filter(has_no_guest));
     Loaded { cluster, volume, file, source }
 }
 
