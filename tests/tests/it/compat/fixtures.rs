@@ -81,11 +81,20 @@ impl Fixture {
         if fixture.stored_level() < USED_SPACE_LEVEL {
             fixture.expect_used_space_without_headers();
         }
+        // No maker has set it, and release 0.6.0 has changed its default.
+        fixture.replace_expected("/commands/get-config/gen.trash_default", json!("1"));
         fixture
     }
 
     fn stored_level(&self) -> u64 {
         self.expected["level"].as_u64().expect("a level")
+    }
+
+    /// Does nothing if the fixture's release did not have that field.
+    fn replace_expected(&mut self, pointer: &str, value: Value) {
+        if let Some(expected) = self.expected.pointer_mut(pointer) {
+            *expected = value;
+        }
     }
 
     fn expect_used_space_without_headers(&mut self) {
@@ -295,6 +304,10 @@ fn is_restored(release: Release, name: &str) {
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
+    // The maker's NBD clients have claimed these. A recovery ends a volume's continuity, which voids its claims.
+    for volume in ["disk", "layered"] {
+        fixture.replace_expected(&format!("/commands/volume info {volume}/dependents"), json!([]));
+    }
     fixture.start();
     fixture.node.done(&["set-config", "mds.recovery.hold=0", "--yes"]);
     fixture.check_and_upgrade();
