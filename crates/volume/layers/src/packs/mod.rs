@@ -8,6 +8,7 @@
 
 mod cipher;
 mod index;
+mod measure;
 mod reader;
 pub mod record;
 mod writer;

@@ -1,12 +1,13 @@
 //! Reads records without a lease.
 
 use super::cipher;
+use super::measure::Measured;
 use crate::blocks::{self, Blocks, marker_block};
 use crate::cluster::Backoff;
 use crate::read::{Cache, Cancel, FrozenStack, View};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
-use cairn_env::block::BlockError;
+use cairn_env::block::{BlockError, BlockOp};
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE_U64, Duration, InodeId, Timestamp, VolumeId};
@@ -68,6 +69,14 @@ impl PackReader {
     /// [`Error::Stale`] when the file has other content by now, [`BlockError::Damaged`] when the record is lost,
     /// [`Error::Mds`] when this host does not have its key.
     pub async fn read(&self, file: InodeId, pointer: Pointer) -> Result<Buf, Error> {
+        let measured = Measured::begin(&self.cluster, &BlockOp::Read { offset: 0, len: pointer.len });
+        let content = self.read_content(file, pointer).await;
+        // After `Stale`, the caller reads the newer content.
+        measured.end(matches!(content, Ok(_) | Err(Error::Stale)));
+        content
+    }
+
+    async fn read_content(&self, file: InodeId, pointer: Pointer) -> Result<Buf, Error> {
         let Some(key) = pointer.key else { return self.read_body(file, pointer).await };
         let cipher = cipher::record_cipher(&self.cluster, key, Timestamp::from_nanos(pointer.stamp_ns)).await?;
         Ok(cipher::decrypt(&cipher, &self.read_body(file, pointer).await?, pointer.len as usize))

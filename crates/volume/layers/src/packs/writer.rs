@@ -1,5 +1,6 @@
 //! Appends records. Each class has one open pack, and the records that wait for it go out in one durable write.
 
+use super::measure::Measured;
 use super::{cipher, record};
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
@@ -165,7 +166,7 @@ async fn serve(cluster: Cluster, class: PackClass, reserve: Reserve, mut request
                 passed.push(pack);
                 continue;
             }
-            Some(pack) => cluster.within(STALL_TIME, pack.append(&mut waiting)).await.unwrap_or(Ok(None)),
+            Some(pack) => cluster.within(STALL_TIME, pack.append(&cluster, &mut waiting)).await.unwrap_or(Ok(None)),
             None => OpenPack::take(&cluster, class, reserve).await.map(Some),
         };
         match outcome {
@@ -219,7 +220,7 @@ impl OpenPack {
     }
 
     /// Writes as many of the waiting records as fit. None when the pack is full. After an error it is not used again.
-    async fn append(mut self, waiting: &mut VecDeque<Request>) -> Result<Option<Self>, BlockError> {
+    async fn append(mut self, cluster: &Cluster, waiting: &mut VecDeque<Request>) -> Result<Option<Self>, BlockError> {
         let offset = self.end - self.tail.len() as u64;
         let mut bytes = std::mem::take(&mut self.tail);
         let mut pointers = Vec::new();
@@ -238,10 +239,16 @@ impl OpenPack {
         self.tail = bytes[bytes.len() / BLOCK_SIZE * BLOCK_SIZE..].to_vec();
         bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
         let write = BlockOp::Write { offset, data: Buf::copy_from(&bytes), fua: true };
+        // Only a compaction has a reserve, and it is no user.
+        let measured = (self.held.1 == Reserve::None).then(|| Measured::begin(cluster, &write));
         if planted!("pack_pointer_commits_before_its_data") {
             self.held.0.submit(write, Box::new(|_| ()))
         } else {
-            drop(self.held.run(write).await?)
+            let written = self.held.run(write).await;
+            if let Some(measured) = measured {
+                measured.end(written.is_ok());
+            }
+            drop(written?)
         }
         let count = pointers.len();
         for (pointer, (_, done)) in pointers.into_iter().zip(waiting.drain(..count)) {
