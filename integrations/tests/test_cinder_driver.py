@@ -50,7 +50,9 @@ def new_driver(url, protocol="iscsi"):
 
 
 def new_volume(name, size):
-    return SimpleNamespace(id=name, name=name, name_id=name, size=size, project_id="project", volume_type_id=None)
+    return SimpleNamespace(
+        id=name, name=name, name_id=name, size=size, project_id="project", volume_type_id=None, multiattach=False
+    )
 
 
 class DriverTest(unittest.TestCase):

@@ -15,7 +15,7 @@ use crate::scenario::{
 use crate::sites::{
     Kind, Promise, SEEDS_ARRIVALS_FROM, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_DISKS_FROM,
     SEEDS_LIMITED_FROM, SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM,
-    SEEDS_SNAPSHOTS_FROM,
+    SEEDS_SNAPSHOTS_FROM, SEEDS_STALE_GUESTS_FROM,
 };
 use crate::world::{MS, SECOND};
 use cairn_stdx::planted;
@@ -368,6 +368,9 @@ pub const PLANTED: &[Planted] = &[
     among(PROJECTS, bug("cs_hello_ignores_key", Invariant::I17, 100)),
     among(PROJECTS, bug("client_keeps_ended_passes", Invariant::I17, 100)),
     among((SEEDS_MIGRATION_FROM, 1), exactly(bug("migratable_drops_unflushed_writes", Invariant::Multipath, 1_000))),
+    among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("expired_guest_goes_on", Invariant::Continuity, 20))),
+    among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_of_a_forwarder_is_overlooked", Invariant::Continuity, 100))),
+    among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_under_way_counts_as_ended", Invariant::Continuity, 100))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
     among((SEEDS_LIMITED_FROM, 2), exactly(bug("forwarder_trusts_limited_hosts", Invariant::I22, 4))),
     among((SEEDS_LIMITED_FROM, 2), exactly(bug("forwarder_lets_readers_write", Invariant::I22, 4))),

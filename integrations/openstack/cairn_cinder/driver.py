@@ -322,7 +322,8 @@ class CairnDriver(driver.VolumeDriver):
         return subsystem.hosts if subsystem else []
 
     def _connect_native(self, volume: Any, host: str) -> dict[str, Any]:
-        path = attachments.grant(self._client, _name(volume), host, project=self.configuration.cairn_project)
+        project = self.configuration.cairn_project
+        path = attachments.grant(self._client, _name(volume), host, shared=bool(volume.multiattach), project=project)
         return {"driver_volume_type": "local", "data": {"volume_id": volume.id, "device_path": path, "discard": True}}
 
     def _connect_nvme(self, volume: Any, connector: Connector) -> dict[str, Any]:

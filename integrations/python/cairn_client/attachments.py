@@ -28,13 +28,17 @@ def hosts(client: Client, volume: str) -> list[str]:
     return _hosts_of(found) if found else []
 
 
-def grant(client: Client, volume: str, host: str, *, exclusive: bool = False, project: str | None = None) -> str:
+def grant(
+    client: Client, volume: str, host: str, *, exclusive: bool = False, shared: bool = False, project: str | None = None
+) -> str:
     """Gives a host a block device that outlasts a reboot, and returns its path, which is the same on all hosts.
 
-    With `exclusive`, all other hosts are fenced first. With `project`, the volume joins that project, whose client
-    the host may then be.
+    With `exclusive`, all other hosts are fenced first. With `shared`, guests on several hosts write at the same time.
+    With `project`, the volume joins that project, whose client the host may then be.
     """
     new = NewAttachment(volume=volume, host=host, migratable=True, persistent=True)
+    if shared:
+        new.shared = True
     return _attach(client, new, exclusive=exclusive, project=project)
 
 

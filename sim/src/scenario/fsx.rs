@@ -566,8 +566,8 @@ impl SimFile {
             64..74 => FileOp::Truncate { size: offset },
             74..80 => FileOp::Range { range: Range::Punch, offset, len },
             80..85 => FileOp::Range { range: Range::Zero, offset, len },
-            85..88 => FileOp::Range { range: Range::ZeroInside, offset, len },
-            88..91 => FileOp::Range { range: Range::Allocate, offset, len },
+            85..88 if offset < size => FileOp::Range { range: Range::ZeroInside, offset, len: len.min(size - offset) },
+            85..91 => FileOp::Range { range: Range::Allocate, offset, len },
             91..97 => FileOp::Sync,
             _ if self.names.len() == 1 => {
                 FileOp::Rename { to: format!("{}x{}", &self.names[0][..2], self.rng.next_u64()) }

@@ -8,6 +8,7 @@ use cairn_access::Baseline;
 use cairn_client::ClientConfig;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_env_real::runtime::{sleep, timeout};
+use cairn_records::turns::Watch;
 use cairn_target::{Gateway, GatewayOptions, Migratable, MigratableOptions, UnitDevice};
 use cairn_types::Duration;
 use cairn_wire::pass::HostKey;
@@ -29,6 +30,7 @@ pub(super) struct Hypervisor {
     /// False only after a clean detach.
     is_attached: Cell<bool>,
     saved: Cell<Option<Baseline>>,
+    watch: Cell<Option<Watch>>,
     requests: RefCell<Option<mpsc::UnboundedSender<Request>>>,
     /// Gateways that took over unflushed writes of a killed one.
     crash_count: Cell<u64>,
@@ -44,6 +46,7 @@ impl Hypervisor {
         loop {
             while !self.wants_volume.get() {
                 self.saved.set(None);
+                self.watch.set(None);
                 self.is_attached.set(false);
                 sleep(POLL_PERIOD).await;
             }
@@ -53,15 +56,27 @@ impl Hypervisor {
                 host.saved.set(baseline);
                 Ok(())
             };
-            let options =
-                MigratableOptions { unflushed_since: self.saved.get(), save: Some(Box::new(save)), guard: None };
-            let unit = gateway.open_migratable(volume, false, Rc::new(Migratable::new(options))).await?;
+            let migratable = Rc::new(Migratable::new(MigratableOptions {
+                unflushed_since: self.saved.get(),
+                watch: self.watch.get(),
+                save: Some(Box::new(save)),
+                guard: None,
+            }));
+            let unit = gateway.open_migratable(volume, false, Rc::clone(&migratable)).await?;
             let device = UnitDevice::new(unit);
             let (sender, mut requests) = mpsc::unbounded_channel::<Request>();
             self.requests.replace(Some(sender));
             while self.wants_volume.get() {
+                self.watch.set(migratable.watch());
                 if let Ok(Some((op, reply))) = timeout(POLL_PERIOD, requests.recv()).await {
-                    device.submit(op, Box::new(|result| drop(reply.send(result))));
+                    let host = Rc::clone(&self);
+                    let migratable = Rc::clone(&migratable);
+                    let done = move |result| {
+                        // A server stores the first watch before it serves a guest, and later ones when it gets to it.
+                        host.watch.set(host.watch.get().or(migratable.watch()));
+                        drop(reply.send(result));
+                    };
+                    device.submit(op, Box::new(done));
                 }
             }
             drop(device);

@@ -17,6 +17,7 @@ mod operator;
 mod recovery;
 mod servers;
 mod small_files;
+mod stale_guests;
 mod streams;
 mod users;
 
@@ -66,6 +67,8 @@ pub const SEEDS_RECOVERY_FROM: u64 = SEEDS_NFS_FROM + (1 << 51);
 pub const SEEDS_MIRROR_SIZES_FROM: u64 = SEEDS_RECOVERY_FROM + (1 << 50);
 /// From here on, a guest with a write cache migrates between two hosts. Every eighth seed has no faults.
 pub const SEEDS_MIGRATION_FROM: u64 = SEEDS_MIRROR_SIZES_FROM + (1 << 49);
+/// From here on, the host of such a guest is away, and the guest may be started elsewhere.
+pub const SEEDS_STALE_GUESTS_FROM: u64 = SEEDS_MIGRATION_FROM + (1 << 47);
 /// From here on, limited hosts forward. Even seeds try their rights, and in odd ones a guest migrates amid faults.
 pub const SEEDS_LIMITED_FROM: u64 = SEEDS_MIGRATION_FROM + (1 << 48);
 /// From here on, guests reconnect to servers that keep claims. Every eighth seed has no faults.
@@ -556,6 +559,9 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
     }
     if seed >= SEEDS_LIMITED_FROM {
         return Sites::play(seed, Kind::Multipath, options, |sites| sites.run_limited(seed, !options.faultless)).0;
+    }
+    if seed >= SEEDS_STALE_GUESTS_FROM {
+        return Sites::play(seed, Kind::Multipath, options, Sites::run_stale_guests).0;
     }
     if seed >= SEEDS_MIGRATION_FROM {
         let has_faults = !options.faultless && !seed.is_multiple_of(8);

@@ -88,7 +88,7 @@ pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) ->
     while peers::check_bridge(here).await.and(peers::check_bridge(there).await).is_err() {
         pause(500).await;
     }
-    let token = peers::invite(there, peers::NewInvitation::default()).await?.token;
+    let token = peers::invite(there, peers::NewInvitation::default(), None).await?.token;
     peers::add(here, peers::NewPeer { token, name: None, member: false }).await?;
     let volume = VOLUME.to_owned();
     let to = name_of(1);

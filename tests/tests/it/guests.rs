@@ -57,6 +57,8 @@ struct Scene<'a> {
     front: Front,
     name: String,
     host: String,
+    /// The option with which its disk and that of a successor are served, with its leading space.
+    sharing: &'static str,
     client: Client,
     server: Option<Daemon>,
     dir: tempfile::TempDir,
@@ -64,16 +66,16 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn new(program: Program<'a>, front: Front, label: &str) -> Self {
-        Self::start_on(program, front, label, true)
+        Self::start_on(program, front, label, true, "")
     }
 
     /// Scenes that share a cluster need a host each for their attachments.
-    fn start_on(program: Program<'a>, front: Front, label: &str, has_own_host: bool) -> Self {
+    fn start_on(program: Program<'a>, front: Front, label: &str, has_own_host: bool, sharing: &'static str) -> Self {
         let name = format!("guest-{front:?}-{label}").to_lowercase();
         let client = Client::new(front);
         let dir = tempfile::tempdir().expect("make a directory");
         let host = cairn_client::cluster::host_name();
-        let mut scene = Self { program, front, name: name.clone(), host, dir, server: None, client };
+        let mut scene = Self { program, front, name: name.clone(), host, sharing, dir, server: None, client };
         scene.done(&format!("volume create {name} 4M"));
         scene.done(&format!("snapshot create {name} empty"));
         if scene.is_attached() && has_own_host {
@@ -85,7 +87,7 @@ impl<'a> Scene<'a> {
         scene.start();
         if scene.is_attached() {
             scene.done(&format!(
-                "volume attach {name} --as {}",
+                "volume attach {name} --as {}{sharing}",
                 if front == Front::AttachedNbd { "nbd" } else { "vhost" }
             ));
         }
@@ -133,7 +135,7 @@ impl<'a> Scene<'a> {
         let dir = self.dir.path();
         let serve = |words: String| Daemon::start(&mut self.command(&words), dir.join("server.log"));
         self.server = Some(match self.front {
-            Front::NbdServe => serve(format!("nbd serve {} --no-tcp --unix {socket}", self.name)),
+            Front::NbdServe => serve(format!("nbd serve {} --no-tcp --unix {socket}{}", self.name, self.sharing)),
             Front::VhostServe => serve(format!("vhost serve {} --unix {socket}", self.name)),
             Front::AttachedNbd | Front::AttachedVhost if self.host == self.name => {
                 serve(format!("attach serve --threads 1 --host-name {}", self.host))
@@ -228,7 +230,8 @@ impl<'a> Scene<'a> {
     /// Writes nines as the guest of another server, which then ends.
     fn write_elsewhere(&self) {
         let socket = self.dir.path().join("other");
-        let mut command = self.command(&format!("nbd serve {} --no-tcp --unix {}", self.name, socket.display()));
+        let serve = format!("nbd serve {} --no-tcp --unix {}{}", self.name, socket.display(), self.sharing);
+        let mut command = self.command(&serve);
         process::die_with_test(&mut command, libc::SIGKILL);
         let mut other = command.spawn().expect("start another server");
         let mut client = connect_nbd(&socket, &self.name);
@@ -471,6 +474,42 @@ fn a_guest_gets_its_own_disk_or_errors_after_whatever_happens_to_its_server() {
 }
 
 #[test]
+fn a_guest_that_can_migrate_outlasts_a_stall_unless_another_has_written() {
+    let cluster = Cluster::shared();
+    let program = || cluster.command(process::binary());
+    let events: [fn(Scene<'_>); 3] = [its_lease_is_lost, another_guest_writes, its_host_is_fenced];
+    std::thread::scope(|scope| {
+        for front in [Front::NbdServe, Front::AttachedNbd] {
+            for (index, event) in events.into_iter().enumerate() {
+                let label = format!("migratable{index}");
+                scope.spawn(move || event(Scene::start_on(&program, front, &label, true, " --migratable")));
+            }
+        }
+    });
+}
+
+#[test]
+fn a_renamed_host_knows_its_guests() {
+    if !process::is_root() {
+        return cairn_testkit::skip("a host name of its own needs root");
+    }
+    let cluster = Cluster::shared();
+    let named = |name: &str| {
+        let mut command = cluster.command("unshare");
+        command.args(["--uts", "sh", "-c", &format!(r#"hostname {name} && exec "$@""#), "sh"]).arg(process::binary());
+        command
+    };
+    let before = || named("before-rename");
+    let after = || named("after-rename");
+    let mut scene = Scene::new(&before, Front::NbdServe, "renamed");
+    scene.stop(libc::SIGKILL);
+    scene.write_elsewhere();
+    scene.program = &after;
+    scene.start();
+    scene.check_shut_out(9);
+}
+
+#[test]
 #[ignore = "soak"]
 fn a_guest_also_outlasts_a_lost_lease_unless_another_has_written() {
     let cluster = Cluster::start(HANGS);
@@ -499,7 +538,7 @@ fn a_claim_ends_with_a_reboot_of_its_host_or_a_detach_there() {
     let cluster = Cluster::start(2 * HANGS);
     let program = || cluster.command(process::binary());
     let rollback = |scene: &Scene<'_>| scene.cairn(&format!("volume rollback {}@empty --yes", scene.name));
-    let mut attached = Scene::start_on(&program, Front::AttachedNbd, "detach", false);
+    let mut attached = Scene::start_on(&program, Front::AttachedNbd, "detach", false, "");
     attached.stop(libc::SIGKILL);
     rollback(&attached).must_fail("its guest may run", 1, &attached.host);
     attached.done(&format!("volume detach {} --force", attached.name));

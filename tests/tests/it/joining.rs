@@ -75,6 +75,35 @@ fn three_hosts_take_four_commands() {
 }
 
 #[test]
+fn what_a_credential_has_invited_ends_with_it() {
+    let cluster = cairn_tests::cluster::Cluster::start(HANGS);
+    let admin = cairn_tests::api::Api::of(&cluster);
+    let token = |new: serde_json::Value| {
+        let created = admin.post("/tokens", new).expect(201);
+        (admin.with_token(created["token"].as_str().expect("a token")), created)
+    };
+    let (lasting, created) = token(serde_json::json!({"name": "lasting", "role": "admin"}));
+    let (brief, expiring) = token(serde_json::json!({"name": "brief", "role": "admin", "expires_in_seconds": 1800}));
+    admin.post("/projects", serde_json::json!({"name": "p"})).expect(201);
+    let client = serde_json::json!({"grants": {"p": "use"}});
+    let key_file = serde_json::json!({"grants": {"p": "use"}, "key_name": "nodes"});
+    for new in [serde_json::json!({}), client, key_file.clone()] {
+        lasting.post("/security/invitations", new).expect(201);
+    }
+    let bounded = brief.post("/security/invitations", serde_json::json!({})).expect(201);
+    assert_eq!(bounded["expires_ns"], expiring["expires_ns"]);
+    assert!(brief.post("/security/invitations", key_file).expect_problem(409, "refused").contains("outlast"));
+    let granted = || {
+        let state = cluster.json(&["node", "list"]).expect("the hosts");
+        let is_key_file = |node: &&serde_json::Value| node["name"] == "nodes" && node["expelled_ns"].is_null();
+        (state["invitations"].as_u64(), state["nodes"].as_array().expect("a list").iter().filter(is_key_file).count())
+    };
+    assert_eq!(granted(), (Some(3), 1));
+    admin.delete(&format!("/tokens/{}", created["id"].as_str().expect("an id"))).expect(204);
+    assert_eq!(granted(), (Some(1), 0));
+}
+
+#[test]
 fn a_token_admits_one_host_even_without_a_password() {
     let scratch = scratch();
     let addrs = free_addrs(1);

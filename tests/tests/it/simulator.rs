@@ -219,7 +219,7 @@ fn recoveries_falsify_no_file_and_mirrors_stay_equal_in_size() {
 
 #[test]
 fn a_guest_that_migrates_or_reconnects_never_gets_old_data_or_another_disk() {
-    for scene in [sites::SEEDS_MIGRATION_FROM, sites::SEEDS_CLAIMS_FROM] {
+    for scene in [sites::SEEDS_MIGRATION_FROM, sites::SEEDS_STALE_GUESTS_FROM, sites::SEEDS_CLAIMS_FROM] {
         let first = (scene + cairn_testkit::seed(0) % (1 << 46)).to_string();
         let count = size(8, 400);
         assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);

@@ -62,7 +62,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
             [for_volumes + for_files + (1 << 30), size, u64::from(args.scale)].map(|it| it.to_string());
         let mut words = vec!["bench", "--suite", "backup", "--size", &size, "--scale", &scale];
         words.extend(args.part_words());
-        return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
+        let options = ["--no-mount", "--cs-size", &space, "--clusters", if has_volumes { "2" } else { "1" }];
+        return suite::run_in_quickstart(context, args, &options, &words);
     }
     let dir = PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?);
     super::awake::hold();
@@ -70,7 +71,10 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     // The peak of the agent's memory cannot fall, and that of the volumes is the peak of all jobs.
     let mut lines = if has_files { files::lines(context, &dir, args.scale, args.tenfold)? } else { Vec::new() };
     if has_volumes {
-        lines.extend(context.with_local(async |local| Bench { local, dir, size }.lines().await)?);
+        // A cluster takes no backups into its own bucket, so the volumes are in the second one.
+        let peer = variable("CAIRN_PEER")?;
+        let source = Context::of(&peer, &cairn_client::cluster::config_dir());
+        lines.extend(source.with_local(async |local| Bench { local, dir: dir.join(&peer), size }.lines().await)?);
     }
     report_of(&lines)
 }

@@ -146,7 +146,7 @@ fn join(host: &Context, guest: &Context) -> Result<()> {
         return Ok(());
     }
     let new = NewInvitation { member: true, ..NewInvitation::default() };
-    let token = host.with_local(async |local| Ok(peers::invite(&Site::new(local), new).await?.token))?;
+    let token = host.with_local(async |local| Ok(peers::invite(&Site::new(local), new, None).await?.token))?;
     guest.with_local(async |local| {
         Ok(peers::add(&Site::new(local), NewPeer { token, name: None, member: true }).await?)
     })?;

@@ -92,6 +92,8 @@ pub struct State {
     pub baseline: Option<cairn_access::Baseline>,
     /// Set while a migratable volume may have writes that are not durable.
     pub unflushed_since: Option<cairn_access::Baseline>,
+    /// What tells the next server of a migratable volume whether another host has written.
+    pub watch: Option<cairn_records::turns::Watch>,
     /// In bytes, as it is presented.
     pub size: Option<u64>,
     /// Why the last attempt to serve or to resize it has failed.

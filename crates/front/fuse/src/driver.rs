@@ -13,6 +13,7 @@ use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::interrupts::Caller;
 use cairn_vfs::log::Log;
+use cairn_vfs::ops::allocate::Allocation;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::file::{Opened, WriteArgs};
 use cairn_vfs::ops::name::{EntryName, NewNode};
@@ -133,7 +134,8 @@ impl Files {
     }
 
     pub fn fallocate(&self, handle: u64, offset: u64, len: u64, range: Range, done: Outcome<()>) {
-        self.core.fallocate(handle, offset, len, range.mode(), then(done, |()| ()));
+        let request = Allocation { offset, len, mode: range.mode() };
+        self.core.fallocate(handle, request, Caller::Thread(0), then(done, |()| ()));
     }
 
     /// `fdatasync(2)`: of content and length it promises as much as `fsync`, and does less.

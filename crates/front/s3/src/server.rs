@@ -59,11 +59,13 @@ async fn run(
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
+    let identify = async |local: cairn_service::Local| local.client.cluster().ok_or(cairn_service::Error::Stopped);
+    let cluster = objects.catalog().handle().run(identify).await.map_err(std::io::Error::other)?;
     let expiry = tokio::spawn(lifecycle::run(objects.clone(), options.lifecycle_day));
     let requests = Requests::start();
     let reports = tokio::spawn(requests.clone().report(objects.catalog().handle().clone()));
     let service =
-        Arc::new(Service::new(objects.clone(), options.domains, requests, AccessLog::new(options.access_log)));
+        Arc::new(Service::new(objects.clone(), cluster, options.domains, requests, AccessLog::new(options.access_log)));
     let logging = tokio::spawn(Arc::clone(&service.access_log).run());
     let (stop_counting, counting_stopped) = tokio::sync::oneshot::channel();
     let counting = tokio::spawn(Arc::clone(&service.accounts).run(objects, counting_stopped));

@@ -14,6 +14,8 @@ use crate::{cors, documents, history, ops, signatures, website};
 use cairn_env_real::panics::isolate_future;
 use cairn_listen::http::{CONNECTIONS_MAX, Client};
 use cairn_objects::Objects;
+use cairn_records::s3::CLUSTER_HEADER;
+use cairn_types::ClusterId;
 use hyper::body::Incoming;
 use hyper::header::{self as names, HeaderValue};
 use hyper::http::request::Parts;
@@ -59,10 +61,18 @@ pub struct Service {
     document_memory: Shares,
     health: Health,
     next_request: AtomicU64,
+    /// The id of the cluster, by which a backup tells that this store is no place for it.
+    cluster: HeaderValue,
 }
 
 impl Service {
-    pub fn new(objects: Objects, domains: Vec<String>, requests: Requests, access_log: Arc<AccessLog>) -> Self {
+    pub fn new(
+        objects: Objects,
+        cluster: ClusterId,
+        domains: Vec<String>,
+        requests: Requests,
+        access_log: Arc<AccessLog>,
+    ) -> Self {
         let domains = Domains(domains.iter().map(|domain| domain.to_ascii_lowercase()).collect());
         Self {
             objects,
@@ -74,6 +84,7 @@ impl Service {
             uploads: Shares::new(CONNECTIONS_MAX),
             document_memory: Shares::new(DOCUMENTS_SIZE_MAX),
             health: Health::default(),
+            cluster: HeaderValue::try_from(cluster.to_string()).expect("digits are a header value"),
             next_request: AtomicU64::new(u64::from_le_bytes(cairn_env_real::random_bytes())),
         }
     }
@@ -141,6 +152,7 @@ impl Service {
         history::interleave(&mut response);
         escape_control_characters(&mut response);
         extra.insert("x-amz-request-id", HeaderValue::try_from(id).expect("digits are a header value"));
+        extra.insert(CLUSTER_HEADER, self.cluster.clone());
         response.headers_mut().extend(extra);
         response
     }

@@ -8,7 +8,7 @@ use cairn_admin::{Error, Local};
 use cairn_device::Driver;
 use cairn_device::state::{self, Phase, Slot, State};
 use cairn_macros::boxed;
-use cairn_records::attachments::{Fence, fence_key};
+use cairn_records::attachments::Fence;
 use cairn_service::{Batch, Handle};
 use std::os::unix::net::SocketAddr;
 use std::process::Command;
@@ -20,7 +20,6 @@ const POLLS_MAX: u32 = 3600;
 pub struct NewAttachment<'a> {
     pub volume: &'a str,
     pub read_only: bool,
-    pub shared: bool,
     pub driver: Option<Driver>,
     pub options: AttachOptions,
 }
@@ -49,7 +48,8 @@ pub async fn plan(local: &Local, host: &Host, new: &NewAttachment<'_>) -> Result
     }
     ensure!(state.in_service || (state.is_device() && !new.options.persistent), control::not_running(&host));
     let store = Handle::attach(&local.client, &local.cluster).store();
-    if let Some(fence) = store.get::<Fence>(&fence_key(&host.identity.name, &state.id)).await? {
+    for key in host.identity.fence_keys(&state.id) {
+        let Some(fence) = store.get::<Fence>(&key).await? else { continue };
         let fenced = host.clone();
         let id = state.id.clone();
         tokio::task::spawn_blocking(move || detach(&fenced, &id, true)).await??;
@@ -70,7 +70,7 @@ fn initial_state(cluster: &str, Subject { id, name, volume, snapshot }: Subject,
         volume,
         snapshot,
         read_only: new.read_only || snapshot.is_some(),
-        shared: new.shared && snapshot.is_none(),
+        shared: new.options.shared && snapshot.is_none(),
         migratable: new.options.migratable,
         kind: new.options.kind,
         driver: Driver::Nbd,
@@ -78,6 +78,7 @@ fn initial_state(cluster: &str, Subject { id, name, volume, snapshot }: Subject,
         index: None,
         baseline: None,
         unflushed_since: None,
+        watch: None,
         size: None,
         error: None,
         in_service: false,
@@ -101,7 +102,7 @@ fn check_arguments(host: &Host, state: &State, new: &NewAttachment<'_>) -> Resul
     if new.driver.is_some() {
         return refuse("--driver is only for --as device".to_owned());
     }
-    if new.shared && state.kind == AttachmentKind::Vhost {
+    if new.options.shared && state.kind == AttachmentKind::Vhost {
         return refuse("a vhost-user disk cannot be --shared; use --migratable".to_owned());
     }
     match host.slot(&state.id).socket_paths(state).iter().find(|link| SocketAddr::from_pathname(link).is_err()) {

@@ -2,7 +2,7 @@
 
 use crate::persistent::Persistent;
 use cairn_device::state::{self, Slot, State};
-use cairn_records::attachments::{Attachment, fence_key};
+use cairn_records::attachments::{Attachment, fence_key, fence_keys};
 use cairn_records::claims::{Claim, Server};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -16,6 +16,13 @@ pub struct Identity {
     pub name: String,
     /// The last part of the keys of its records.
     pub id: String,
+}
+
+impl Identity {
+    /// The keys of the fences of the attachment with this id. With an empty one, their prefixes.
+    pub(crate) fn fence_keys(&self, id: &str) -> [String; 2] {
+        fence_keys(&self.name, &self.id, id)
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@ use crate::{History, OpenOptions, Sharing, Volume};
 use cairn_access::Guard;
 use cairn_admin::{Error, Result};
 use cairn_device::state::{Phase, Slot, State};
-use cairn_records::attachments::{self, Attachment, AttachmentKind, fence_key};
+use cairn_records::attachments::{self, Attachment, AttachmentKind};
 use cairn_service::Batch;
 use cairn_types::ClientId;
 use std::cell::{Cell, Ref, RefCell};
@@ -18,7 +18,7 @@ pub(crate) struct Record {
     pub slot: Slot,
     state: RefCell<State>,
     key: String,
-    fence_key: String,
+    fence_keys: [String; 2],
     /// What the cluster has, and the session with which that ends.
     published: RefCell<Option<(ClientId, Attachment)>>,
     /// It outlasts the session, so that the volume counts as in use while its server is down.
@@ -39,7 +39,7 @@ impl Record {
             worker: Rc::clone(worker),
             slot: host.slot(&state.id),
             key: attachments::key(&state.id, &host.identity.id),
-            fence_key: fence_key(&host.identity.name, &state.id),
+            fence_keys: host.identity.fence_keys(&state.id),
             claim: StoredClaim::new(&worker.session.site.store, host.claim(&state).key(), None),
             has_ended: Cell::new(false),
             state: RefCell::new(state),
@@ -75,7 +75,7 @@ impl Record {
         } else {
             Sharing::Exclusive
         };
-        let history = History { baseline: state.baseline, unflushed_since: state.unflushed_since };
+        let history = History { baseline: state.baseline, unflushed_since: state.unflushed_since, watch: state.watch };
         let record = Rc::clone(self);
         OpenOptions {
             name: state.name.clone(),
@@ -91,11 +91,14 @@ impl Record {
 
     /// Stores what tells the next server whether anybody else has written.
     pub fn save_baseline(&self, volume: &Volume) -> io::Result<()> {
-        let baseline = volume.history().baseline;
-        if self.state().baseline == baseline {
+        let History { baseline, watch, .. } = volume.history();
+        if self.state().baseline == baseline && self.state().watch == watch {
             return Ok(());
         }
-        self.update(|state| state.baseline = baseline)
+        self.update(|state| {
+            state.baseline = baseline;
+            state.watch = watch;
+        })
     }
 
     /// No server follows this one, so [`Record::withdraw`] deletes the claim too.
@@ -127,7 +130,8 @@ impl Record {
     async fn write(&self) -> Result<()> {
         let session = self.session();
         let record = self.describe();
-        let batch = Batch::new().expect(&self.fence_key, 0).put_ephemeral(&self.key, &record);
+        let unfenced = self.fence_keys.iter().fold(Batch::new(), |batch, key| batch.expect(key, 0));
+        let batch = unfenced.put_ephemeral(&self.key, &record);
         let written = self.worker.session.site.store.commit(batch).await;
         if matches!(written, Err(cairn_service::Error::Conflict { .. })) {
             self.is_fenced.set(true);
@@ -164,7 +168,7 @@ impl Record {
             self.claim.save(Some(claim)).await?;
         }
         let is_current = self.published.borrow().as_ref().is_some_and(|(_, record)| *record == self.describe());
-        if is_current && self.is_entered() && !self.worker.has_seen_fence(&self.fence_key) {
+        if is_current && self.is_entered() && !self.fence_keys.iter().any(|key| self.worker.has_seen_fence(key)) {
             return Ok(());
         }
         self.write().await

@@ -11,7 +11,7 @@ use cairn_client::CloseError;
 use cairn_device::socket;
 use cairn_device::state::{self, State, unless_missing};
 use cairn_nbd::SocketAccess;
-use cairn_records::attachments::{Fence, SERVICE_PURPOSE, fence_key};
+use cairn_records::attachments::{Fence, SERVICE_PURPOSE};
 use cairn_records::claims::{CLAIMS, Claim, Server};
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, duty};
 use futures::future::LocalBoxFuture;
@@ -199,15 +199,18 @@ pub async fn release_claims(host: &Host, handle: &Handle) -> Result<Vec<Claim>, 
 /// A fence is needed only while the host has something that could come back.
 async fn forget_fenced(table: &Arc<Table>, handle: &Handle) -> Result<(), Error> {
     let store = handle.store();
-    let prefix = fence_key(&table.host.identity.name, "");
-    for fence in store.list::<Fence>(&prefix).await? {
-        let id = fence.key[prefix.len()..].to_owned();
+    let mut fences = Vec::new();
+    for prefix in table.host.identity.fence_keys("") {
+        let listed = store.list::<Fence>(&prefix).await?;
+        fences.extend(listed.into_iter().map(|fence| (fence.key[prefix.len()..].to_owned(), fence)));
+    }
+    for (id, fence) in fences {
         let key = attachments::key(&id, &table.host.identity.id);
         let theirs = Arc::clone(table);
         let forgotten = spawn_blocking(move || theirs.forget(&id)).await.expect("a panic stops the process");
         if forgotten.map_err(|error| Error::Refused(format!("{}: {error:#}", fence.value.volume)))? {
             // A claim would count again without the fence.
-            let is_unaware = |claim: &Claim| claim.fence_key.as_ref() == Some(&fence.key) && !claim.is_lost;
+            let is_unaware = |claim: &Claim| claim.fence_keys().contains(&fence.key) && !claim.is_lost;
             if release_claims(&table.host, handle).await?.iter().any(is_unaware) {
                 continue;
             }

@@ -82,6 +82,7 @@ pub(crate) fn reset(host: &Host, state: &mut State) {
     state.phase = Phase::Starting;
     state.is_restored = host.persistent.contains(&state.id);
     state.unflushed_since = None;
+    state.watch = None;
 }
 
 /// Removes the devices that have no server, if the host shuts down.

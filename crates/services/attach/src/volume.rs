@@ -6,6 +6,7 @@ use cairn_admin::{Error, Result, volumes};
 use cairn_device::Gate;
 use cairn_env::block::BlockDevice;
 use cairn_layers::admin::Target;
+use cairn_records::turns::Watch;
 use cairn_target::{Gateway, Migratable, MigratableOptions, UnitDevice};
 use cairn_types::VolumeId;
 use cairn_vhost::MigratableVolume;
@@ -27,7 +28,8 @@ pub enum Sharing {
     Exclusive,
     /// Other hosts write too, through the gateway. Every write is durable.
     Shared,
-    /// The same for one guest that migrates. Writes are cached while one host has the volume.
+    /// The same for one guest that migrates. Writes are cached while one host has the volume, and a host that was away
+    /// goes on only if no other has written.
     Migratable,
     /// The lease follows a vhost-user guest from host to host.
     FollowsGuest,
@@ -40,6 +42,15 @@ pub struct History {
     pub baseline: Option<Baseline>,
     /// Set while a migratable volume may have writes that are not durable.
     pub unflushed_since: Option<Baseline>,
+    /// Tells whether another host has written to a migratable volume.
+    pub watch: Option<Watch>,
+}
+
+impl History {
+    /// That of a volume that one guest has to itself.
+    pub fn of(baseline: Option<Baseline>) -> Self {
+        Self { baseline, ..Self::default() }
+    }
 }
 
 /// Stores [`History::unflushed_since`] before a write depends on it.
@@ -124,7 +135,10 @@ impl Access {
             shares: false,
         };
         let volume = match options.history {
-            Some(history) => Attachment::resume(site, options.of, access, history.baseline).await?,
+            Some(history) => {
+                let baseline = history.baseline.or(history.watch.and_then(|watch| watch.baseline));
+                Attachment::resume(site, options.of, access, baseline).await?
+            }
             None => cairn_access::open_target(site, &resolve(site, &options).await?, access).await?,
         };
         // A first open does not ask the guard, and may have outlasted the session.
@@ -150,12 +164,14 @@ impl Access {
             resolve(&session.site, &options).await?;
         }
         let gateway = session.gateway().await?;
+        let history = options.history.unwrap_or_default();
         let cache = Migratable::new(MigratableOptions {
-            unflushed_since: options.history.and_then(|history| history.unflushed_since),
+            unflushed_since: history.unflushed_since,
+            watch: history.watch.or_else(|| history.baseline.map(Watch::of_sole_user)),
             save: options.save_unflushed,
             guard: options.guard,
         });
-        let cache = Rc::new(if options.sharing == Sharing::Shared { cache.without_cache() } else { cache });
+        let cache = Rc::new(if options.sharing == Sharing::Shared { cache.shared() } else { cache });
         let unit = gateway.open_migratable(id, options.read_only, Rc::clone(&cache)).await?;
         if is_new {
             let held = "it is in use by a client that does not share it or cannot be reached; see `cairn volume show`";
@@ -219,17 +235,24 @@ impl Volume {
     /// It can change while the volume is open.
     pub fn history(&self) -> History {
         match &self.access {
-            Access::Exclusive(volume) => History { baseline: volume.baseline(), unflushed_since: None },
-            Access::FollowsGuest(volume) => History { baseline: volume.baseline(), unflushed_since: None },
-            Access::Gateway { cache, .. } => History { baseline: None, unflushed_since: cache.unflushed_since() },
+            Access::Exclusive(volume) => History::of(volume.baseline()),
+            Access::FollowsGuest(volume) => History::of(volume.baseline()),
+            Access::Gateway { cache, .. } => {
+                History { baseline: None, unflushed_since: cache.unflushed_since(), watch: cache.watch() }
+            }
         }
     }
 
-    /// Asks the cluster whether somebody else has written, which a server that has stalled may not know yet.
-    pub(crate) async fn is_overtaken(&self) -> Result<bool> {
-        let (ChainOf::Volume(volume), Some(baseline)) = (self.of, self.history().baseline) else { return Ok(false) };
+    /// Whether somebody else has written, which a server that has stalled may not know yet. `None` means: ask again.
+    pub(crate) async fn is_overtaken(&self) -> Result<Option<bool>> {
+        if let Access::Gateway { cache, .. } = &self.access {
+            return Ok(cache.is_overtaken(&self.site.local.client));
+        }
+        let (ChainOf::Volume(volume), Some(baseline)) = (self.of, self.history().baseline) else {
+            return Ok(Some(false));
+        };
         let now = self.site.baseline(volume).await?;
-        Ok(baseline.is_continued_by(now, self.gate.read_only()) == Some(false))
+        Ok(Some(baseline.is_continued_by(now, self.gate.read_only()) == Some(false)))
     }
 
     /// Waits until the volume is lost for good, and returns why.

@@ -8,7 +8,7 @@ use anyhow::Result;
 use cairn_client::ClientConfig;
 use cairn_device::state::State;
 use cairn_nbd::SocketAccess;
-use cairn_records::attachments::{Fence, fence_key};
+use cairn_records::attachments::{FENCES, Fence};
 use cairn_service::{Backoff, Duty, Local};
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -134,13 +134,15 @@ impl Worker {
     }
 
     async fn follow_fences(&self, duty: &Duty) -> Result<(), cairn_service::Error> {
-        let prefix = fence_key(&self.config.host.identity.name, "");
-        let mut changes = self.session.site.handle.subscribe_keys(&[&prefix]).await?;
+        let [by_name, by_id] = self.config.host.identity.fence_keys("");
+        let site = &self.session.site;
+        let mut changes = site.handle.subscribe_keys(&[&by_name, &by_id]).await?;
         loop {
-            let fences = duty.step(self.session.site.store.list::<Fence>(&prefix)).await?;
+            let mut fences = duty.step(site.store.list::<Fence>(&by_name)).await?;
+            fences.extend(duty.step(site.store.list::<Fence>(&by_id)).await?);
             self.fences.replace(fences.into_iter().map(|fence| fence.key).collect());
             self.tick.notify_waiters();
-            changes.key_changed(&prefix).await?;
+            changes.key_changed(FENCES).await?;
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{Error, Result};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 
-const MANIFESTS: &str = "backups/";
+pub(crate) const MANIFESTS: &str = "backups/";
 
 /// A backup as a listing finds it: its manifest, or what is wrong with that.
 pub(crate) type Listed = (BackupId, Result<Manifest, String>);

@@ -229,7 +229,8 @@ async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
     Ok(())
 }
 
-/// Queues a backup of all that a policy selects. Without `force`, what has a backup of this period gets none.
+/// Queues a backup of all that a policy selects. Without `force`, what has a backup of this period, or one under way,
+/// gets none.
 pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
     let store = crate::store(local);
     let timing = policy.schedule();
@@ -237,7 +238,7 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_at = Some(deadline(timing.period_seconds(), now));
     let order = Order { policy: Some(&policy.name), late_at, freeze: policy.freeze, ..Order::new(&target) };
-    let pending = pending(local, &order).await?;
+    let pending = if force { BTreeSet::new() } else { pending(local, &order).await? };
     let mut run = Run::default();
     let is_wanted = async |series: &[String]| {
         let mut is_due = force;

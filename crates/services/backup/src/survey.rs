@@ -139,6 +139,7 @@ fn too_slow(limit: Duration) -> Error {
 async fn read_target(local: &Local, target: &str) -> Result<Survey> {
     let store = crate::store(local);
     let repository = targets::open(&store, target).await?;
+    targets::check_is_outside(local, &repository.storage).await?;
     let checks = checks::of_target(&store, target).await?;
     let damaged_until = health::damaged_until_by_series(&store, target).await?;
     let lacks_configuration = configuration::is_gone(&store, &repository.storage, target).await?;

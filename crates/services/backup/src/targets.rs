@@ -1,7 +1,7 @@
 //! Targets: the buckets and directories that hold backups.
 
-use crate::repository::Repository;
-use crate::storage::Storage;
+use crate::repository::{MANIFESTS, Repository};
+use crate::storage::{Depth, Keeper, Storage};
 use crate::{checks, configuration, health, policies, proxy, scheduler};
 use cairn_admin::settings::BANDWIDTH_MIN;
 use cairn_admin::{Error, Local, Result, backup_jobs, keys};
@@ -213,15 +213,30 @@ pub async fn update(local: &Local, name: &str, mut target: BackupTarget) -> Resu
     write(local, target, Some(old)).await
 }
 
-async fn check_is_outside(local: &Local, target: &BackupTarget) -> Result<()> {
-    let Some(cluster) = Storage::new(target)?.mounted_cluster().await? else { return Ok(()) };
-    if cluster != cairn_admin::cluster::stat(&local.client).await?.name {
-        return Ok(());
-    }
-    Err(Error::Refused(format!(
-        "{} is on a mount of this cluster, so its backups would be lost with the cluster; choose a place outside of it",
-        target.url
+/// Says why a target is no place for the backups of this cluster, if this cluster stores it.
+async fn why_inside(local: &Local, storage: &Storage) -> crate::Result<Option<String>> {
+    let place = match storage.keeper().await? {
+        Some(Keeper::Mount(name)) if name == cairn_admin::cluster::stat(&local.client).await?.name => "on a mount",
+        Some(Keeper::Gateway(id)) if local.client.cluster().is_some_and(|own| own.to_string() == id) => "in a bucket",
+        _ => return Ok(None),
+    };
+    Ok(Some(format!(
+        "the target is {place} of this cluster, so its backups would be lost with the cluster; choose a place outside \
+         of it"
     )))
+}
+
+/// Comes before each backup, and before one is counted.
+pub(crate) async fn check_is_outside(local: &Local, storage: &Storage) -> crate::Result<()> {
+    why_inside(local, storage).await?.map_or(Ok(()), |why| Err(crate::Error::refused(why)))
+}
+
+/// A target inside this cluster is accepted only to restore what another cluster has left there.
+async fn check_place(local: &Local, repository: &Repository) -> Result<()> {
+    let Some(why) = why_inside(local, &repository.storage).await? else { return Ok(()) };
+    let own = configuration::own_cluster(local);
+    let clusters = repository.storage.list(MANIFESTS.to_owned(), Depth::Children).await.unwrap_or_default();
+    if clusters.iter().all(|cluster| cluster.trim_end_matches('/') == own) { Err(Error::Refused(why)) } else { Ok(()) }
 }
 
 async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<BackupTarget>>) -> Result<BackupTarget> {
@@ -236,7 +251,7 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     let repository = Repository::new(&target)?;
     let is_same_place = old.as_ref().map(|old| locate(&old.value)).transpose()? == Some(locate(&target)?);
     if !is_same_place {
-        check_is_outside(local, &target).await?;
+        check_place(local, &repository).await?;
     }
     // To mark it again would turn an empty mount point into a target.
     if !is_same_place || target.access_key.is_some() {

@@ -7,7 +7,8 @@ use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
 use crate::net::tls::sha256;
 use crate::site::Site;
-use cairn_admin::access::{hex, unhex};
+use cairn_admin::access::grants::Grantor;
+use cairn_admin::access::{Caller, hex, unhex};
 use cairn_admin::arrivals::{Origin, Remedy};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
@@ -52,6 +53,8 @@ pub(crate) struct Invitation {
     name: Option<String>,
     is_member: bool,
     expires_ns: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    grantor: Option<Grantor>,
 }
 
 impl Record for Invitation {}
@@ -259,7 +262,14 @@ impl Site {
     async fn invitation(&self, secret: &str) -> Result<Stored<Invitation>> {
         let invitation = self.store.get::<Invitation>(&format!("{INVITATIONS}{}", sha256(secret.as_bytes()))).await?;
         let spent = || Error::Forbidden("the token was used already or has expired; ask for a new one".to_owned());
-        invitation.filter(|it| wall() < it.value.expires_ns).ok_or_else(spent)
+        let invitation = invitation.filter(|it| wall() < it.value.expires_ns).ok_or_else(spent)?;
+        if let Some(grantor) = &invitation.value.grantor
+            && !grantor.is_in_force(&self.store).await?
+        {
+            let text = "the token has ended with the credential that created it; ask for a new one";
+            return Err(Error::Forbidden(text.to_owned()));
+        }
+        Ok(invitation)
     }
 
     /// Spends an invitation on the cluster that has proven this key.
@@ -312,9 +322,10 @@ pub async fn check_bridge(site: &Site) -> Result<()> {
     site.connect_home().await?.call(&Request::Ping).await.map(drop)
 }
 
-/// Creates a token with which one other cluster can become a peer.
+/// Creates a token with which one other cluster can become a peer. It ends with the credential of `creator`, or else
+/// with this host.
 #[boxed]
-pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation> {
+pub async fn invite(site: &Site, new: NewInvitation, creator: Option<&Caller>) -> Result<CreatedInvitation> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
     if !INVITATION_SECONDS.contains(&seconds) {
         return Err(Error::Invalid("an invitation is valid for 1 s to 30 days".to_owned()));
@@ -325,8 +336,9 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
     let now = wall();
     let old = site.store.list::<Invitation>(INVITATIONS).await?;
     let expired = old.iter().filter(|it| it.value.expires_ns < now).take(100);
-    let invitation =
-        Invitation { name: new.name, is_member: new.member, expires_ns: now + Duration::from_secs(seconds) };
+    let grantor = Grantor::of(&site.store, creator).await?;
+    let expires_ns = grantor.bound(now + Duration::from_secs(seconds));
+    let invitation = Invitation { name: new.name, is_member: new.member, expires_ns, grantor: Some(grantor) };
     let batch = expired.fold(Batch::new(), |batch, it| batch.delete(&it.key));
     site.store.commit(batch.put(format!("{INVITATIONS}{}", sha256(secret.as_bytes())), &invitation)).await?;
     let token = Token {

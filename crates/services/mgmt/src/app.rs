@@ -205,7 +205,9 @@ async fn clean_up(core: &Core) {
     let restores = duty("restores", "could not remove what an interrupted restore of files has left", SWEEP_PERIOD);
     let restores = restores.uninterruptible();
     let sweep_restores = || core.handle.run(async |local: Local| cairn_admin::directory_snapshots::sweep(&local).await);
+    let grants = duty("invitations", "could not cancel the invitations of credentials that have ended", SWEEP_PERIOD);
     tokio::select! {
+        never = grants.every(SWEEP_PERIOD, || cairn_admin::access::grants::cancel_ended(&core.store)) => never,
         never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => never,
         never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.handle, &core.store)) => never,
         never = images.every(SWEEP_PERIOD, sweep) => never,

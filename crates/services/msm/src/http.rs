@@ -13,6 +13,7 @@ use cairn_env::Buf;
 use cairn_env_real::clock;
 use cairn_mgmt::http::auth::check_origin;
 use cairn_mgmt::http::cookie::SessionCookie;
+use cairn_mgmt::http::known::check_is_bare;
 use cairn_mgmt::http::problem::{ApiResult, Problem};
 use cairn_mgmt::http::proxy;
 use cairn_mgmt::http::server::Peer;
@@ -110,6 +111,10 @@ impl Web {
 
     fn log_in(&self, parts: &Parts, body: &[u8]) -> ApiResult<Response> {
         let login: Value = serde_json::from_slice(body).unwrap_or_default();
+        let mut names = login.as_object().into_iter().flat_map(|fields| fields.keys());
+        if let Some(name) = names.find(|name| *name != "token").filter(|_| login["token"].is_string()) {
+            return Err(Problem::invalid(format!("unknown field `{name}`; this request takes `token`")));
+        }
         let no_token = || Problem::unauthenticated("a manager has no passwords; log in with a token");
         let token = ManagerToken::parse(login["token"].as_str().ok_or_else(no_token)?).ok();
         let token_digest = token.map(|token| ManagerToken::digest(&token.secret)).unwrap_or_default();
@@ -132,6 +137,7 @@ impl Web {
             check_origin(&parts.headers)?;
         }
         if route == "/session" && parts.method == Method::POST {
+            check_is_bare(&parts, &[])?;
             return self.log_in(&parts, &body).inspect_err(|_| log_denial(&parts, "the login"));
         }
         let (caller, token_digest) = self.authenticate(&parts).inspect_err(|_| {
@@ -139,6 +145,10 @@ impl Web {
                 log_denial(&parts, "a token");
             }
         })?;
+        // A cluster checks what is passed on to it.
+        if route == "/session" || (cluster.is_none() && matches!(route, "/overview" | "/witness/log")) {
+            check_is_bare(&parts, &body)?;
+        }
         match (cluster, parts.method.as_str(), route) {
             (_, "GET", "/session") => Ok(describe(&caller).into_response()),
             (_, "DELETE", "/session") => {

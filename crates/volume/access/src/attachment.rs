@@ -8,6 +8,7 @@ use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult}
 use cairn_env_real::runtime;
 use cairn_layers::admin::Target;
 use cairn_service::operation::{Error, Result};
+use cairn_wire::mds::ask;
 use cairn_wire::mds::layers::ChainOf;
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -237,6 +238,17 @@ impl Attachment {
             this.inner().must_continue.set(false);
             Ok(this.start())
         })
+    }
+
+    /// Ends the continuity that this attachment has resumed, so that no other client can resume it.
+    ///
+    /// # Errors
+    /// When the lease is lost, or the metadata servers do not answer.
+    pub async fn begin_as_new_writer(&self) -> Result<()> {
+        let Inner { site, of: ChainOf::Volume(volume), baseline, .. } = &**self.inner() else { return Ok(()) };
+        let continuity = site.cluster.ask(ask::layers::BeginWrites { volume: *volume, resumes: None }).await?;
+        baseline.set(Some(Baseline::Recorded(site.id(), continuity)));
+        Ok(())
     }
 
     /// True when it has acknowledged writes that no flush has covered. [`OnLoss::Disconnect`] does not track them.

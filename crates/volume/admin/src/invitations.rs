@@ -2,6 +2,8 @@
 //!
 //! An invitation is a temporary host key. The new host connects with it, and replaces it with its own in one commit.
 
+use crate::access::Caller;
+use crate::access::grants::Grantor;
 use crate::network::second::{format_pair, parse_pair};
 use crate::nodes::{current, event, keys_of, require_tls};
 use crate::projects::{self, Grants};
@@ -18,6 +20,7 @@ use cairn_wire::mds::Severity;
 use cairn_wire::mds::projects::{KeyState, LimitedHost, ProjectRequest};
 use serde::Serialize;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -178,8 +181,9 @@ async fn generate(local: &Local, known: &Roster, count: usize, is_for_client: bo
 }
 
 /// Registers a client's key under `name`, and returns the text of its key file. Any number of hosts can share it.
+/// It ends with the credential of `creator`.
 #[boxed]
-pub async fn create_key_file(local: &Local, name: &str, grants: Grants) -> Result<String> {
+pub async fn create_key_file(local: &Local, name: &str, grants: Grants, creator: Option<&Caller>) -> Result<String> {
     if !NameRule::new(KEY_NAME_MAX, "-_.").allows(name) {
         return Err(Error::Invalid(format!(
             "the name of a key has 1 to {KEY_NAME_MAX} letters, digits and `-_.`, and starts with a letter or a digit"
@@ -196,7 +200,9 @@ pub async fn create_key_file(local: &Local, name: &str, grants: Grants) -> Resul
         joined: local.clock().await?.present_time(),
         grants,
     };
-    projects::call(&local.client, ProjectRequest::Add { hosts: vec![host] }).await?;
+    let store = crate::keys::store(local);
+    let register = async { projects::call(&local.client, ProjectRequest::Add { hosts: vec![host] }).await.map(drop) };
+    Grantor::of(&store, creator).await?.unless_host().grant(&store, &[token.key.fingerprint()], None, register).await?;
     Ok(format!("{KEY_FILE_PREFIX}{}", token.encode()))
 }
 
@@ -211,47 +217,66 @@ pub async fn refresh_key_file(local: &Local, text: &str) -> Result<String> {
     Ok(format!("{KEY_FILE_PREFIX}{}", Token { key: old.key, ..new }.encode()))
 }
 
-/// Creates `count` tokens, each of which lets one host join within `seconds`. With `grants`, it joins as a client.
+/// Creates `count` tokens, each of which lets one host join within `seconds`. With `grants`, it joins as a client. They
+/// end with the credential of `creator`, or else with this host.
 #[boxed]
-pub async fn invite(local: &Local, count: usize, seconds: u64, grants: Option<Grants>) -> Result<Vec<JoinToken>> {
+pub async fn invite(
+    local: &Local,
+    count: usize,
+    seconds: u64,
+    grants: Option<Grants>,
+    creator: Option<&Caller>,
+) -> Result<Vec<JoinToken>> {
     if !(1..=LIFETIME_SECONDS_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
         return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));
     }
     let known = current(local).await?;
-    let tokens = generate(local, &known, count, grants.is_some()).await?;
-    let cluster_key = local.client.trust().cluster_key().to_hex();
-    let now = local.clock().await?.present_time();
-    let expires_at = now + Duration::from_secs(seconds);
-    if let Some(grants) = &grants {
+    if grants.is_some() {
         require_tls(&known)?;
-        let invited = |token: &Token| LimitedHost {
-            key: projects::host_key(token.key.fingerprint()),
-            state: KeyState::Invited(expires_at),
-            name: String::new(),
-            host: HostId::default(),
-            joined: now,
-            grants: grants.clone(),
-        };
-        projects::call(&local.client, ProjectRequest::Add { hosts: tokens.iter().map(invited).collect() }).await?;
     }
+    let tokens = generate(local, &known, count, grants.is_some()).await?;
+    let store = crate::keys::store(local);
+    let grantor = Grantor::of(&store, creator).await?;
+    let now = local.clock().await?.present_time();
+    let expires_at = grantor.bound(now + Duration::from_secs(seconds));
+    let register = async {
+        match grants {
+            Some(grants) => invite_clients(local, &tokens, &grants, now..expires_at).await,
+            None => invite_administrators(local, &tokens, now..expires_at).await,
+        }
+    };
+    let keys: Vec<&str> = tokens.iter().map(|token| token.key.fingerprint()).collect();
+    grantor.grant(&store, &keys, Some(expires_at), register).await?;
+    Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns: expires_at.as_nanos() }).collect())
+}
+
+async fn invite_clients(local: &Local, tokens: &[Token], grants: &Grants, valid: Range<Timestamp>) -> Result<()> {
+    let invited = |token: &Token| LimitedHost {
+        key: projects::host_key(token.key.fingerprint()),
+        state: KeyState::Invited(valid.end),
+        name: String::new(),
+        host: HostId::default(),
+        joined: valid.start,
+        grants: grants.clone(),
+    };
+    projects::call(&local.client, ProjectRequest::Add { hosts: tokens.iter().map(invited).collect() }).await.map(drop)
+}
+
+async fn invite_administrators(local: &Local, tokens: &[Token], valid: Range<Timestamp>) -> Result<()> {
+    let cluster_key = local.client.trust().cluster_key().to_hex();
     let change = |roster: &mut Roster| {
-        roster.invitations.retain(|_, invitation| now < Timestamp::from_nanos(invitation.expires_ns));
-        if roster.invitations.len() + count > OPEN_MAX {
+        roster.invitations.retain(|_, invitation| valid.start < Timestamp::from_nanos(invitation.expires_ns));
+        if roster.invitations.len() + tokens.len() > OPEN_MAX {
             return Err(Error::Refused(format!("at most {OPEN_MAX} invitations are open at a time")));
         }
-        for token in &tokens {
+        for token in tokens {
             let sealed_key = token.mask(&cluster_key).expect("a key has 64 digits");
-            roster.invitations.insert(
-                token.key.fingerprint().to_owned(),
-                Invitation { expires_ns: expires_at.as_nanos(), sealed_key },
-            );
+            let invitation = Invitation { expires_ns: valid.end.as_nanos(), sealed_key };
+            roster.invitations.insert(token.key.fingerprint().to_owned(), invitation);
         }
-        Ok(event(Severity::Info, "SEC-1005", format!("{count} host(s) were invited to join")))
+        Ok(event(Severity::Info, "SEC-1005", format!("{} host(s) were invited to join", tokens.len())))
     };
-    if grants.is_none() {
-        roster::update(&local.client, change).await?;
-    }
-    Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns: expires_at.as_nanos() }).collect())
+    roster::update(&local.client, change).await.map(drop)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! A permission may have been withdrawn since the backup, so none is in force until it is resumed. Format:
 //! `docs/formats/services.md`.
 
-use crate::access::{tokens, users};
+use crate::access::{grants, tokens, users};
 use crate::{Error, Result, trash};
 use cairn_macros::boxed;
 use cairn_records::{exports, iscsi, nvme, peers, s3};
@@ -19,8 +19,8 @@ use utoipa::ToSchema;
 /// Keys of the services' table with their values.
 pub type Table = BTreeMap<String, Vec<u8>>;
 
-/// These are short-lived, and are simply made again.
-const DROPPED: [&str; 2] = ["sessions/", "bridge/invitation/"];
+/// These are short-lived, and are simply made again. A key file must not end because its creator is stopped.
+const DROPPED: [&str; 3] = ["sessions/", "bridge/invitation/", grants::PREFIX];
 const ACCEPTED: &str = "machines/accepted/";
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 

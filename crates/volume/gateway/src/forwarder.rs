@@ -117,10 +117,11 @@ impl Forwarder {
         (self.window.borrow().size() / 2).min(if action.changes() { WRITE_PIECE_MAX } else { usize::MAX })
     }
 
-    pub fn send(&self, pending: Pending) {
+    /// The command is dated from `allowed`, so that the holder drops it if this process has stalled since then.
+    pub fn send(&self, pending: Pending, allowed: Instant) {
         let (action, payload) = pending.action.encode();
         let (heard, clock) = self.heard.get();
-        let sent_at = Instant(clock.saturating_add(monotonic().saturating_since(heard).as_nanos() as u64));
+        let sent_at = Instant(clock.saturating_add(allowed.saturating_since(heard).as_nanos() as u64));
         let nexus = Nexus::clone(&pending.nexus);
         let (payload, checksum) = sealed(&payload);
         assert!(self.is_attached.get(), "a command is forwarded before the holder has ended the earlier link");

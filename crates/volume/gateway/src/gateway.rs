@@ -13,6 +13,8 @@ use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, spawn};
 use cairn_peer::mirror::records::{Keys, LunIdentity, Mirrored};
+use cairn_records::turns::turn_key;
+use cairn_records::volumes::MIGRATIONS;
 use cairn_service::{Change, Error, Local, Remote, Store, Subscription, VolumeThreads};
 use cairn_stdx::planted;
 use cairn_types::{ClusterId, Duration, GlobalId, Instant, VolumeId};
@@ -228,7 +230,11 @@ impl Shared {
             while fence_changed && self.follow_host_fence().await.is_err() {
                 sleep(TICK).await;
             }
+            let turns_changed = changes.touches(MIGRATIONS);
             for path in self.all_paths() {
+                if turns_changed && changes.touches(&turn_key(path.volume)) {
+                    path.note_turns_changed();
+                }
                 let key = Change::Key(holder_key(path.volume));
                 let volume = Change::Volume(path.volume);
                 if ports_changed || changes.changes.iter().any(|(_, change)| *change == key || *change == volume) {
@@ -329,6 +335,7 @@ impl Gateway {
             let host_fence = HostFenceReader::new(protocol, config, &store).await?;
             let ports = prefix(protocol);
             let mut followed = vec![ports.as_str(), HOLDERS];
+            followed.extend((protocol == "nbd").then_some(MIGRATIONS));
             followed.extend(host_fence.as_ref().map(|reader| reader.key.as_str()));
             let changes = site.handle.subscribe_keys_and_volumes(&followed).await?;
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());

@@ -140,7 +140,7 @@ impl Holder {
 
     /// Turns the cache of a migratable volume on or off. Returns true if [`Holder::flush_if_shared`] has work.
     pub fn update_cache(&self) -> bool {
-        if self.migratable.as_ref().is_none_or(|migratable| !migratable.may_cache) {
+        if self.migratable.as_ref().is_none_or(|migratable| migratable.turns.is_none()) {
             return false;
         }
         // The gateways of a peer do not forward to this one, and epochs change with each snapshot.
@@ -185,6 +185,10 @@ impl Holder {
             return self.cache_baseline.get().is_none();
         }
         self.gateway.is_multipath() || !self.forwarders.borrow().is_empty()
+    }
+
+    pub fn baseline(&self) -> Option<Baseline> {
+        self.volume.baseline()
     }
 
     /// Reads from the volume, whatever the reservations say.
@@ -409,6 +413,9 @@ impl Holder {
         let size = action.size() + frame.prefix.len();
         if key.is_some_and(|key| !self.guest_load.begin(key, size)) {
             return false;
+        }
+        if let Some(turns) = self.migratable.as_ref().and_then(|it| it.turns.as_ref()).filter(|_| action.changes()) {
+            turns.note_foreign_write();
         }
         let holder = Rc::clone(self);
         self.run(&nexus, action, move |attempt| {

@@ -20,6 +20,7 @@ mod reach;
 mod remote;
 mod roles;
 mod split;
+mod turns;
 mod unit;
 
 pub use cairn_export::links::{ForwardPorts, Links, node_of};

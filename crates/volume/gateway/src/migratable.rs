@@ -1,6 +1,9 @@
-//! What a gateway must remember about the write cache of a migratable volume. See rule 2 of the design.
+//! What a gateway must remember about the guest of a migratable volume, and its write cache. See rule 2 of the design.
 
+use crate::turns::Turns;
 use cairn_access::{Baseline, Guard};
+use cairn_client::LocalClient;
+use cairn_records::turns::Watch;
 use std::cell::{Cell, RefCell};
 use std::io;
 use tokio::sync::Notify;
@@ -12,6 +15,8 @@ pub type SaveBaseline = Box<dyn Fn(Option<Baseline>) -> io::Result<()>>;
 pub struct MigratableOptions {
     /// What an earlier process that served the same guest has saved last.
     pub unflushed_since: Option<Baseline>,
+    /// The [`Migratable::watch`] of that process.
+    pub watch: Option<Watch>,
     /// Is called before the first write is cached, and with `None` when the cache is flushed and off. If it fails,
     /// writes are not cached.
     pub save: Option<SaveBaseline>,
@@ -26,20 +31,34 @@ pub struct Migratable {
     unflushed_since: Cell<Option<Baseline>>,
     save: Option<SaveBaseline>,
     pub(crate) guard: Option<Guard>,
-    pub(crate) may_cache: bool,
+    /// None for a shared volume, whose hosts write at the same time and cache nothing.
+    pub(crate) turns: Option<Turns>,
     failure: RefCell<Option<String>>,
     has_failed: Notify,
 }
 
 impl Migratable {
-    pub fn new(MigratableOptions { unflushed_since, save, guard }: MigratableOptions) -> Self {
+    pub fn new(MigratableOptions { unflushed_since, watch, save, guard }: MigratableOptions) -> Self {
         let unflushed_since = Cell::new(unflushed_since);
-        Self { unflushed_since, save, guard, may_cache: true, failure: RefCell::default(), has_failed: Notify::new() }
+        let turns = Some(Turns::new(watch));
+        Self { unflushed_since, save, guard, turns, failure: RefCell::default(), has_failed: Notify::new() }
     }
 
-    /// Makes every write durable, for a shared volume that needs only the guard.
-    pub fn without_cache(self) -> Self {
-        Self { may_cache: false, ..self }
+    /// For a volume that several guests use at once, which needs only the guard. Every write is durable.
+    pub fn shared(self) -> Self {
+        Self { turns: None, ..self }
+    }
+
+    /// What tells the next process whether another host has written. It can change while the volume is open.
+    pub fn watch(&self) -> Option<Watch> {
+        self.turns.as_ref()?.watch()
+    }
+
+    /// Whether the guest has lost the volume. `None` while a gateway that has stalled is finding that out.
+    pub fn is_overtaken(&self, client: &LocalClient) -> Option<bool> {
+        let is_in_doubt = |turns: &Turns| !turns.is_admitted(client.session()) || !client.is_served();
+        let is_known = self.is_failed() || self.watch().is_none() || !self.turns.as_ref().is_some_and(is_in_doubt);
+        is_known.then(|| self.is_failed())
     }
 
     /// `None` when every acknowledged write is durable, as after a clean stop.

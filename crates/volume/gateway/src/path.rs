@@ -8,9 +8,11 @@ use crate::message::Action;
 use crate::pending::{ID_STEP, Pending, Waiter};
 use crate::reach::{Prober, Reach};
 use crate::reservations::{Attention, Command, Reservations};
+use crate::turns::Turns;
 use crate::unit::Watchers;
 use crate::{Abort, Migratable, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
 use cairn_env::block::{BlockError, BlockOp};
+use cairn_env_real::clock::monotonic;
 use cairn_types::{ClientId, Duration, Instant, VolumeId};
 use cairn_wire::NetEvent;
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
@@ -115,9 +117,34 @@ impl Path {
     }
 
     /// A lease ends with its session, but a link to a holder would outlast a fence.
-    fn may_forward(&self) -> bool {
+    pub fn may_forward(&self) -> bool {
         let client = &self.gateway.site.local.client;
         self.guarded_session.get().is_none_or(|session| client.is_served() && client.session() == Some(session))
+    }
+
+    pub fn turns(&self) -> Option<&Turns> {
+        self.migratable.as_ref()?.turns.as_ref()
+    }
+
+    pub fn note_turns_changed(&self) {
+        if let Some(turns) = self.turns() {
+            turns.note_news();
+            self.wake.notify_one();
+        }
+    }
+
+    pub fn has_waiting_change(&self) -> bool {
+        self.waiting.borrow().values().any(|pending| pending.action.changes())
+    }
+
+    /// False if the command must wait for the turns, which are then looked at.
+    fn is_in_turn(&self, action: &Action) -> bool {
+        let Some(turns) = self.turns() else { return true };
+        let must_wait = turns.holds_back(action, self.gateway.site.local.client.session());
+        if must_wait && !turns.is_due() {
+            self.note_turns_changed();
+        }
+        !must_wait
     }
 
     pub fn set_size(&self, size: u64) {
@@ -152,9 +179,10 @@ impl Path {
         // Flushes and reservations need no space in the window, and depend on no unanswered command.
         let may_overtake = !matches!(&pending.action, Action::Block(op) if !matches!(op, BlockOp::Flush));
         let overtaking = self.forwarder().filter(|forwarder| may_overtake && forwarder.is_attached());
-        match overtaking.map(Route::Remote).or_else(|| self.open_route().filter(|_| self.waiting.borrow().is_empty())) {
+        let in_order = || self.open_route().filter(|_| self.waiting.borrow().is_empty());
+        match overtaking.map(Route::Remote).or_else(in_order).filter(|_| self.is_in_turn(&pending.action)) {
             Some(route) => {
-                self.start(route, pending);
+                self.start(route, pending, arrived);
                 self.start_waiting();
             }
             None => drop(self.waiting.borrow_mut().insert(id, pending)),
@@ -170,14 +198,21 @@ impl Path {
 
     /// Starts waiting commands, in order, as far as the route takes them.
     pub fn start_waiting(self: &Rc<Self>) {
-        while let Some(route) = self.open_route() {
-            let Some((_, pending)) = self.waiting.borrow_mut().pop_first() else { return };
-            self.start(route, pending);
+        while !self.waiting.borrow().is_empty() {
+            let now = monotonic();
+            let Some(route) = self.open_route() else { return };
+            let mut waiting = self.waiting.borrow_mut();
+            let Some(first) = waiting.first_entry().filter(|first| self.is_in_turn(&first.get().action)) else {
+                return;
+            };
+            let pending = first.remove();
+            drop(waiting);
+            self.start(route, pending, now);
         }
     }
 
     /// With an open route no earlier attempt can still begin: its link is replaced, or its holder fenced.
-    fn start(self: &Rc<Self>, route: Route, mut pending: Pending) {
+    fn start(self: &Rc<Self>, route: Route, mut pending: Pending, allowed: Instant) {
         if let Some(error) = self.reason_to_drop(&pending) {
             return pending.finish(Err(error));
         }
@@ -188,7 +223,7 @@ impl Path {
                 let size_max = if is_within { forwarder.piece_size(&pending.action) } else { usize::MAX };
                 let (piece, rest) = pending.split(size_max);
                 self.waiting.borrow_mut().extend(rest.map(|rest| (rest.id, rest)));
-                forwarder.send(piece);
+                forwarder.send(piece, allowed);
             }
             Route::Local(holder) => {
                 let path = Rc::clone(self);
@@ -220,7 +255,12 @@ impl Path {
     /// An event of a link that this path opened.
     pub fn link_event(self: &Rc<Self>, event: NetEvent) {
         let Some(forwarder) = self.forwarder().filter(|forwarder| forwarder.link == event.link()) else { return };
-        match forwarder.handle(event) {
+        let was_attached = forwarder.is_attached();
+        let handled = forwarder.handle(event);
+        if !was_attached && forwarder.is_attached() {
+            self.note_turns_changed();
+        }
+        match handled {
             Ok(Some((nexus, attention))) => self.attention(nexus, attention),
             Ok(None) => self.start_waiting(),
             Err(failure) => self.stop_forwarding(&failure.to_string()),
@@ -240,6 +280,7 @@ impl Path {
 
     /// Drops the link to an unresponsive holder, and fails the commands that were aborted or have timed out.
     pub fn tick(self: &Rc<Self>, now: Instant) {
+        self.tick_turns();
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
         } else if self.forwarder().is_some_and(|forwarder| forwarder.is_attached() && !forwarder.may_hold()) {
@@ -273,6 +314,18 @@ impl Path {
             self.watchers.tell(&Notice::PathsChanged);
         }
         self.expire(now, if self.is_reachable() { self.gateway.wait_max } else { Duration::ZERO });
+    }
+
+    fn tick_turns(&self) {
+        let Some(turns) = self.turns() else { return };
+        match self.holder() {
+            Some(holder) => turns.note_baseline(holder.baseline()),
+            None if !self.may_forward() => turns.note_lapse(),
+            None => {}
+        }
+        if turns.is_due() && self.route.borrow().is_some() {
+            self.wake.notify_one();
+        }
     }
 
     /// The client knows only of the commands that this gateway carries out itself.

@@ -5,11 +5,13 @@
 use crate::forwarder::Forwarder;
 use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
+use crate::turns::{Lease, State};
 use cairn_access::{Attachment, Baseline, OnLoss, Options, Stage};
 use cairn_env::block::{BlockError, BlockOp};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
 use cairn_peer::mirror::records::{Keys, Progress};
+use cairn_peer::tracked::{self, Role};
 use cairn_service::operation;
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
@@ -36,21 +38,21 @@ pub(crate) struct HolderRecord {
 impl Record for HolderRecord {}
 
 /// How an attempt at a role has ended.
-enum Turn {
+enum Attempt {
     /// This gateway has held the volume or forwarded to its holder.
     Over,
     /// Another client has the volume, and does not serve this gateway.
     Held(Error),
 }
 
-fn failed(text: String) -> Error {
+pub(crate) fn failed(text: String) -> Error {
     cairn_export::Error::Failed(text).into()
 }
 
 const LOST_WITH_UNFLUSHED_WRITES: &str = "another client took the volume while writes were unflushed";
 
 /// Ends a migratable path for good.
-fn give_up(path: &Path, why: &str) -> Error {
+pub(crate) fn give_up(path: &Path, why: &str) -> Error {
     if let Some(migratable) = &path.migratable {
         migratable.fail(why.to_owned());
     }
@@ -94,11 +96,11 @@ pub(crate) async fn run(path: Rc<Path>) {
         if since(begun) > RETRY_MAX {
             pause = RETRY_FIRST;
         }
-        let is_held = matches!(outcome, Ok(Turn::Held(_)));
+        let is_held = matches!(outcome, Ok(Attempt::Held(_)));
         match outcome {
-            Ok(Turn::Over) => logged.clear(),
+            Ok(Attempt::Over) => logged.clear(),
             Err(Error::Conflict { .. }) => {}
-            Ok(Turn::Held(error)) | Err(error) => {
+            Ok(Attempt::Held(error)) | Err(error) => {
                 let why = error.to_string();
                 if why != logged {
                     tracing::warn!("{}: {why}", path.volume);
@@ -119,6 +121,9 @@ pub(crate) async fn run(path: Rc<Path>) {
             }
         }
     }
+    if let Some(turns) = path.turns() {
+        turns.leave(&path);
+    }
     path.gateway.forget(path.volume);
     path.obstacle.replace("the export was closed".to_owned());
     path.fail_waiting();
@@ -130,7 +135,7 @@ async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
     Ok(info)
 }
 
-async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
+async fn take_role(path: &Rc<Path>) -> Result<Attempt, Error> {
     let gateway = &path.gateway;
     let key = holder_key(path.volume);
     let info = read_volume(path).await?;
@@ -157,14 +162,14 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
             if let Some((holder, _)) = info.holder {
                 gateway.site.local.client.contest(holder, false);
             }
-            return Ok(Turn::Held(failed("the lease of the previous server has yet to end".to_owned())));
+            return Ok(Attempt::Held(failed("the lease of the previous server has yet to end".to_owned())));
         }
         Some(held) if held.value.gateway != gateway.id => {
             ask_guard(path, Stage::After).await?;
-            let Err(error) = forward(path, &held).await else { return Ok(Turn::Over) };
+            let Err(error) = forward(path, &held).await else { return Ok(Attempt::Over) };
             // The link has failed, or could not be opened.
             contest(path, &info);
-            return Ok(Turn::Held(error));
+            return Ok(Attempt::Held(error));
         }
         held => held.map_or(0, |held| held.revision),
     };
@@ -177,13 +182,13 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
     let is_primary = gateway.is_primary(path.volume).await?;
     path.is_standby.set(is_primary == Some(false));
     let holder = match is_primary {
-        Some(false) => return stand_by(path).await.map(|()| Turn::Over),
+        Some(false) => return stand_by(path).await.map(|()| Attempt::Over),
         Some(true) => None,
         None => info.holder,
     };
     if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.site.local.client.session()) {
         gateway.site.local.client.contest(client, false);
-        return Ok(Turn::Held(failed(format!("it is in use by {client}, which does not share it"))));
+        return Ok(Attempt::Held(failed(format!("it is in use by {client}, which does not share it"))));
     }
     ask_guard(path, Stage::Before).await?;
     let protocol = gateway.protocol.to_owned();
@@ -201,7 +206,7 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
     let outcome = hold(path, term).await;
     // If this fails, the record goes with the session, or this gateway takes the role again.
     let _ = gateway.store.commit(Batch::new().expect(&key, term).delete(&key)).await;
-    outcome.map(|()| Turn::Over)
+    outcome.map(|()| Attempt::Over)
 }
 
 /// Contests the session of a holder that does not answer this gateway.
@@ -232,10 +237,23 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
     let options = Options { name: path.volume.to_string(), shares, on_loss: OnLoss::Retry, ..Options::default() };
     let previous = path.previous.borrow().clone();
     let of = ChainOf::Volume(path.volume);
-    let opened = match (unflushed_since(path), previous) {
-        (Some(baseline), lost) => Attachment::open_unchanged(&gateway.site, of, options, baseline, lost.as_ref()).await,
-        (None, Some(previous)) => previous.open_again().await,
-        (None, None) => cairn_access::open(&gateway.site, of, options).await,
+    let checked = match path.turns() {
+        Some(turns) => Some(turns.check(path, term).await?),
+        None => None,
+    };
+    // A peer that shares the volume cannot say who else has written.
+    let is_here = async || {
+        let role = tracked::get(&gateway.store, path.volume).await.map_err(|error| failed(error.to_string()))?;
+        Ok::<_, Error>(!role.is_some_and(|tracked| matches!(tracked.role, Role::Remote { .. })))
+    };
+    let site = &gateway.site;
+    let opened = match (unflushed_since(path), checked, previous) {
+        (Some(baseline), _, lost) => Attachment::open_unchanged(site, of, options, baseline, lost.as_ref()).await,
+        (None, Some(checked), _) if is_here().await? => {
+            Attachment::open_unchanged(site, of, options, checked.baseline, None).await
+        }
+        (None, None, Some(previous)) => previous.open_again().await,
+        _ => cairn_access::open(site, of, options).await,
     };
     let volume = opened.map_err(|error| match error {
         operation::Error::Service(error) => error,
@@ -243,7 +261,7 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
         other => failed(other.to_string()),
     })?;
     path.previous.replace(Some(volume.clone()));
-    let served = serve(path, term, volume.clone()).await;
+    let served = serve(path, term, volume.clone(), checked).await;
     if served.is_err() {
         let _ = volume.close().await;
     }
@@ -261,14 +279,23 @@ async fn flush_inherited_writes(path: &Path, volume: &Attachment) -> Result<(), 
     Ok(())
 }
 
-async fn serve(path: &Rc<Path>, term: u64, volume: Attachment) -> Result<(), Error> {
+async fn serve(path: &Rc<Path>, term: u64, volume: Attachment, checked: Option<State>) -> Result<(), Error> {
     let gateway = &path.gateway;
     let key = holder_key(path.volume);
     // The lease may have been granted to a later session than the record belongs to.
+    let session = gateway.site.local.client.session();
     gateway.store.commit(Batch::new().expect(&key, term)).await?;
     check_host_fence(path).await?;
     ask_guard(path, Stage::After).await?;
     flush_inherited_writes(path, &volume).await?;
+    // The link to a peer outlasts the session, and with it the record that makes this gateway the holder.
+    let has_new_session = || checked.is_some() && gateway.site.local.client.session() != session;
+    if has_new_session() {
+        return Err(failed("its session has ended".to_owned()));
+    }
+    if let Some((turns, checked)) = path.turns().zip(checked) {
+        turns.hold(path, term, &volume, checked).await?;
+    }
     let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
     volume.on_lost(move || {
@@ -277,16 +304,25 @@ async fn serve(path: &Rc<Path>, term: u64, volume: Attachment) -> Result<(), Err
         }
     });
     let events = Rc::clone(path);
-    let holder =
-        Holder::new(Rc::clone(gateway), events, path.volume, term, volume, reservations, path.migratable.clone());
+    let holder = Holder::new(
+        Rc::clone(gateway),
+        events,
+        path.volume,
+        term,
+        volume.clone(),
+        reservations,
+        path.migratable.clone(),
+    );
     holder.update_cache();
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));
     path.set_optimized_port(Some(gateway.port()));
     path.start_waiting();
     tracing::info!("{}: this gateway holds its lease", path.volume);
-    while holder.is_serving() && path.is_wanted() {
+    let goes_on = || holder.is_serving() && path.is_wanted() && !has_new_session();
+    while goes_on() {
         path.wake.notified().await;
-        if holder.is_serving() && path.is_wanted() {
+        if goes_on() {
+            follow_turns(path, term, Some(Lease { volume: &volume, follows: None })).await;
             // A failure ends with the lease, or is made up for at the next change.
             if let Ok(info) = gateway.site.cluster.volume(&path.volume.0.to_string()).await {
                 holder.follow_size(info.size).await;
@@ -299,6 +335,15 @@ async fn serve(path: &Rc<Path>, term: u64, volume: Attachment) -> Result<(), Err
     path.obstacle.replace("this gateway has lost its lease".to_owned());
     holder.resign().await;
     Ok(())
+}
+
+/// After a failure, the next tick tries again.
+async fn follow_turns(path: &Rc<Path>, term: u64, lease: Option<Lease<'_>>) {
+    let Some(turns) = path.turns().filter(|turns| turns.is_due()) else { return };
+    match turns.follow(path, term, lease).await {
+        Ok(()) => path.start_waiting(),
+        Err(error) => tracing::debug!("{}: {error}", path.volume),
+    }
 }
 
 async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Error> {
@@ -318,6 +363,9 @@ async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Err
         path.wake.notified().await;
         if path.route.borrow().is_none() {
             return Err(failed(path.obstacle.borrow().clone()));
+        }
+        if forwarder.is_attached() {
+            follow_turns(path, held.revision, None).await;
         }
         // Without the metadata servers the holder goes on serving, and nobody can replace it.
         let current = gateway.store.get::<HolderRecord>(&held.key).await;

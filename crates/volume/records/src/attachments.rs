@@ -6,6 +6,8 @@ use utoipa::ToSchema;
 
 /// The prefix of [`key`].
 pub const ATTACHMENTS: &str = "attachments/";
+/// The prefix of [`fence_key`].
+pub const FENCES: &str = "attach-fences/";
 /// The purpose of the sessions of `cairn attach serve`.
 pub const SERVICE_PURPOSE: &str = "attach";
 
@@ -82,7 +84,12 @@ pub struct Fence {
 
 impl Record for Fence {}
 
-/// The key of the fence of the attachment with the id `id` on the host with the name `host`.
+/// The key of the fence of the attachment with the id `id` on the host with the name or the id `host`.
 pub fn fence_key(host: &str, id: &str) -> String {
-    format!("attach-fences/{host}/{id}")
+    format!("{FENCES}{host}/{id}")
+}
+
+/// The keys of the fences that a host obeys. Its id outlasts a rename, but is not known while the host is down.
+pub fn fence_keys(host_name: &str, host_id: &str, id: &str) -> [String; 2] {
+    [host_name, host_id].map(|host| fence_key(host, id))
 }

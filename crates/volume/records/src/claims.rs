@@ -1,6 +1,8 @@
 //! Which guests have a volume. A claim outlasts its server, as their caches do. Format: `docs/formats/devices.md`.
 
+use crate::attachments::fence_keys;
 use crate::recovery::Baseline;
+use crate::turns::Watch;
 use cairn_service::Record;
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
@@ -43,6 +45,7 @@ pub struct Claim {
     /// The last part of the key. An attachment has its own id here.
     pub id: String,
     pub server: Server,
+    /// The name that the host had when the claim began.
     pub host: String,
     pub host_id: String,
     /// The kernel's id of the host's boot.
@@ -63,9 +66,12 @@ pub struct Claim {
     pub baseline: Option<Baseline>,
     /// Set while a migratable volume may have writes that are not durable.
     pub unflushed_since: Option<Baseline>,
-    /// The key at which a fence of the host would be, unless this is a snapshot of `nbd serve` or `vhost serve`.
+    /// What tells the next server of a migratable volume whether another host has written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watch: Option<Watch>,
+    /// The key at which a fence of the host's name would be, unless this is a snapshot of `nbd serve` or `vhost serve`.
     pub fence_key: Option<String>,
-    /// The revision that it had when the volume was opened. A later fence is meant for these guests.
+    /// The revision of the latest fence when the volume was opened. A later fence is meant for these guests.
     pub fence_revision: u64,
     /// The caches of the guests no longer match the volume, so they get only errors.
     pub is_lost: bool,
@@ -76,6 +82,12 @@ impl Record for Claim {}
 impl Claim {
     pub fn key(&self) -> String {
         format!("{}{}/{}", prefix(VolumeId(self.volume)), self.host, self.id)
+    }
+
+    /// The keys at which a fence of its host would be.
+    pub fn fence_keys(&self) -> Vec<String> {
+        let id = self.fence_key.as_deref().and_then(|key| key.rsplit('/').next());
+        id.into_iter().flat_map(|id| fence_keys(&self.host, &self.host_id, id)).collect()
     }
 
     pub fn chain_of(&self) -> ChainOf {
@@ -102,6 +114,7 @@ mod tests {
         let stored: serde_json::Value = serde_json::from_str(stored).unwrap();
         let claim: Claim = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(claim.key(), "claims/7/node1/5e");
+        assert_eq!(claim.fence_keys(), ["attach-fences/node1/c0.7", "attach-fences/a1/c0.7"]);
         assert_eq!(serde_json::to_value(&claim).unwrap(), stored);
     }
 }

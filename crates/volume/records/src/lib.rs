@@ -29,6 +29,7 @@ pub mod s3;
 pub mod sectors;
 pub mod snapshot_readers;
 pub mod tracked;
+pub mod turns;
 pub mod users;
 pub mod volumes;
 

@@ -8,5 +8,7 @@ pub const LAYOUT: &str = "s3/layout";
 pub const GATEWAYS: &str = "s3/gateways/";
 /// The prefix of the buckets.
 pub const BUCKETS: &str = "s3/buckets/";
+/// The header in which a gateway gives the id of its cluster, where Amazon names the host that has answered.
+pub const CLUSTER_HEADER: &str = "x-amz-id-2";
 /// The prefix of the endpoints of feeds. Their records are wrapped, as all below `s3/secrets/`.
 pub const ENDPOINTS: &str = "s3/secrets/endpoints/";

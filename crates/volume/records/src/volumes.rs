@@ -2,6 +2,7 @@
 
 use crate::backups;
 use crate::s3::VOLUME_PREFIX as S3_PREFIX;
+use crate::turns::turn_key;
 use cairn_service::Record;
 use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
@@ -42,9 +43,12 @@ pub fn identity_key(volume: VolumeId) -> String {
     format!("volume-identity/{}", volume.0)
 }
 
+/// The prefix of [`ticket_key`].
+pub const MIGRATIONS: &str = "migrations/";
+
 /// The key of the ticket of a guest that migrates with it.
 pub fn ticket_key(volume: VolumeId) -> String {
-    format!("migrations/{}", volume.0)
+    format!("{MIGRATIONS}{}", volume.0)
 }
 
 /// The prefix of the records of its copies on tiers. The tier follows it.
@@ -61,8 +65,8 @@ pub fn frozen_snapshots_key(volume: VolumeId) -> String {
 }
 
 /// The keys that are deleted with a volume.
-pub fn keys_of(volume: VolumeId) -> [String; 4] {
-    [reservations_key(volume), identity_key(volume), ticket_key(volume), frozen_snapshots_key(volume)]
+pub fn keys_of(volume: VolumeId) -> [String; 5] {
+    [reservations_key(volume), identity_key(volume), ticket_key(volume), turn_key(volume), frozen_snapshots_key(volume)]
 }
 
 /// The prefixes of the further keys that are deleted with it.

@@ -69,6 +69,41 @@ fn a_malformed_request_gets_a_problem_that_names_the_cause() {
 }
 
 #[test]
+fn every_route_refuses_a_parameter_and_a_body_that_it_does_not_know() {
+    let cluster = Cluster::shared();
+    let api = Api::of(&cluster);
+    let document = api.get("/openapi.json").expect(200);
+    let mut routes = vec![];
+    for path in ["/metrics", "/healthz", "/api/v1/openapi.json"] {
+        routes.push(("GET".to_owned(), path.to_owned(), json!({})));
+    }
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            routes.push((method.to_uppercase(), path.replace(['{', '}'], "-"), operation.clone()));
+        }
+    }
+    assert!(routes.len() > 250, "{}", routes.len());
+    let mut takes_any_field = vec![];
+    for (method, path, operation) in routes {
+        let reply = api.send(&method, &format!("{path}?dry-run=true"), None);
+        assert!(reply.expect_problem(400, "invalid").contains("unknown parameter `dry-run`"), "{method} {path}");
+        if operation["x-cairn"]["is_upload"] == true {
+            continue;
+        }
+        let detail = api.send(&method, &path, Some(r#"{"dry-run":true}"#)).expect_problem(400, "invalid");
+        let expected = if operation["requestBody"].is_null() { "takes no body" } else { "unknown field `dry-run`" };
+        if !detail.contains(expected) {
+            takes_any_field.push(format!("{method} {path}: {detail}"));
+        }
+    }
+    assert_eq!(takes_any_field, [""; 0]);
+
+    create(&api, "not-a-dry-run", json!({}));
+    api.delete("/volumes/not-a-dry-run?trash=false&dry_run=true").expect_problem(400, "invalid");
+    api.delete("/volumes/not-a-dry-run?trash=false").expect(204);
+}
+
+#[test]
 #[ignore = "soak"]
 fn clients_that_are_too_slow_are_disconnected() {
     let cluster = Cluster::shared();

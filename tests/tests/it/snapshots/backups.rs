@@ -290,20 +290,34 @@ fn add_bucket(cluster: &Cluster, url: &str, access_key: &str, secret_key: &str) 
 fn a_backup_to_a_gateway_resumes_after_a_kill_and_waits_for_its_target() {
     let mut cluster = Cluster::start_sized(6 * HANGS, "1G");
     let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
-    let start = |cluster: &mut Cluster| {
-        cluster.run_by_hand("s3", &["s3", "serve", "--listen", &address]);
+    let far = std::cell::RefCell::new(Cluster::start_sized(6 * HANGS, "1G"));
+    let start = |_: &mut Cluster| {
+        far.borrow_mut().run_by_hand("s3", &["s3", "serve", "--listen", &address]);
         poll("the gateway listens", HANGS, || std::net::TcpStream::connect(&address).ok());
     };
     start(&mut cluster);
-    let user = json(&cluster, "s3 user create keeper");
+    let user = json(&far.borrow(), "s3 user create keeper");
     let keys = (text(&user["access_key"]), text(&user["secret_key"]));
     let url = format!("http://{address}/vault/site1");
     add_bucket(&cluster, &url, &keys.0, &keys.1).must_fail("no bucket", 1, "NoSuchBucket");
-    done(&cluster, "s3 bucket create vault --owner keeper");
+    done(&far.borrow(), "s3 bucket create vault --owner keeper");
+    add_bucket(&far.borrow(), &url, &keys.0, &keys.1).must_fail("its own bucket", 1, "in a bucket of this cluster");
     add_bucket(&cluster, &url, &keys.0, "wrong").must_fail("a wrong key", 1, "SignatureDoesNotMatch");
     add_bucket(&cluster, &url, &keys.0, &keys.1).must_succeed("add the target");
     assert!(!done(&cluster, "backup target list -o json").contains(&keys.1));
-    survives_kills(&mut cluster, |cluster| assert!(cluster.stop_by_hand("s3").success()), start);
+    survives_kills(&mut cluster, |_| assert!(far.borrow_mut().stop_by_hand("s3").success()), start);
+
+    // The survivor restores from its own bucket, and neither backs up to it nor counts it.
+    let survivor = far.into_inner();
+    add_bucket(&survivor, &url, &keys.0, &keys.1).must_succeed("a target with the backups of another cluster");
+    done(&survivor, "backup restore a --name a");
+    refused(&survivor, "backup create a", 1, "in a bucket of this cluster");
+    done(&survivor, "backup policy create p --all-volumes --every 1d --keep last=1");
+    let coverage = json(&survivor, "backup coverage").to_string();
+    assert!(
+        !coverage.contains(r#""state":"covered""#) && coverage.contains("in a bucket of this cluster"),
+        "{coverage}"
+    );
 }
 
 #[test]

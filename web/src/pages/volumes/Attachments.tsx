@@ -80,8 +80,9 @@ function Attach() {
   const readOnly = useField(false);
   const kind = useField<Kind>("device");
   const migratable = useField(false);
+  const shared = useField(false);
   const persistent = useField(false);
-  const options = { as: kind.value, migratable: migratable.value, persistent: persistent.value };
+  const options = { as: kind.value, migratable: migratable.value, shared: shared.value, persistent: persistent.value };
   const agents =
     useClients().data?.filter(({ purpose }) => ["agent", "attach", "limited attach"].includes(purpose)) ?? [];
   const body = { volume: volume.value, host: host.value, read_only: readOnly.value, ...options };
@@ -107,6 +108,7 @@ function Attach() {
       <SelectField label="Serve as" options={KINDS} {...kind} />
       <Checkbox label="Read-only" {...readOnly} />
       <Checkbox label="Its guest can migrate" {...migratable} />
+      <Checkbox label="Several hosts write at once, for a cluster file system" {...shared} />
       <Checkbox label="Attach it again after a reboot" {...persistent} />
     </ActionDialog>
   );

@@ -177,7 +177,7 @@ pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
     match command {
         PeerCommand::Invite { member, name, expires } => {
             let new = NewInvitation { name: name.clone(), member: *member, expires_in_seconds: Some(*expires) };
-            let invitation = with_site(context, async |site| peers::invite(site, new).await)?;
+            let invitation = with_site(context, async |site| peers::invite(site, new, None).await)?;
             let flag = if *member { " --member" } else { "" };
             Ok(Report::new(invitation, move |invitation| {
                 println!("{}", invitation.token);

@@ -238,7 +238,7 @@ async fn warn_about_clock(local: &cairn_admin::Local) {
 fn invite(context: &Context, count: usize, seconds: u64, grants: Option<Grants>) -> Result<Report> {
     let options = if grants.is_some() { "" } else { " --disk DEV" };
     let tokens = context.with_local(async |local| {
-        let tokens = invitations::invite(local, count, seconds, grants.clone()).await?;
+        let tokens = invitations::invite(local, count, seconds, grants.clone(), None).await?;
         warn_about_clock(local).await;
         Ok(tokens)
     })?;
@@ -259,7 +259,8 @@ fn write_key_file(context: &Context, path: &Path, grants: &Grants) -> Result<()>
     // A wrong path must not leave a key that nobody has.
     let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut file = created.with_context(|| format!("create {}", path.display()))?;
-    let text = context.with_local(async |local| Ok(invitations::create_key_file(local, &name, grants.clone()).await?));
+    let text =
+        context.with_local(async |local| Ok(invitations::create_key_file(local, &name, grants.clone(), None).await?));
     let text = text.inspect_err(|_| drop(std::fs::remove_file(path)))?;
     writeln!(file, "{text}").and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))?;
     eprintln!("keep {} secret: it admits any host until you run `cairn node expel {name}`", path.display());

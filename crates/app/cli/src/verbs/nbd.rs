@@ -56,10 +56,10 @@ pub enum NbdVerb {
         /// Serve read-only.
         #[arg(long)]
         read_only: bool,
-        /// Serve the volumes together with other `--shared` servers, as live migration needs. Every write is durable.
+        /// Let the clients of several `--shared` servers write at the same time, for a cluster file system.
         #[arg(long)]
         shared: bool,
-        /// As --shared, for one guest that migrates: writes are cached while no other server has the volume open.
+        /// Serve the disks of a guest that can migrate live. Use it on both hosts.
         #[arg(long, conflicts_with_all = ["shared", "threads"])]
         migratable: bool,
         /// Certificate for TLS, PEM.

@@ -29,6 +29,7 @@ use cairn_vfs::kernel::dirty_pages;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
 use cairn_vfs::locks::{Lock, ReadLocks, Span, Unlock};
 use cairn_vfs::log::Log;
+use cairn_vfs::ops::allocate::Allocation;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::dir::Line;
 use cairn_vfs::ops::file::{Opened, WriteArgs};
@@ -918,7 +919,8 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
-            let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode.bits(), done);
+            let request = Allocation { offset, len, mode: mode.bits() };
+            let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, request, caller, done);
             core.without_privileges(handle.0, bits, core.answer_to(caller, empty_reply(reply)), change);
         });
     }

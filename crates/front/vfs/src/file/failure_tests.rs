@@ -3,7 +3,7 @@
 use crate::core::{Core, Settings};
 use crate::kernel::interrupts::Caller;
 use crate::ops::file::WriteArgs;
-use crate::snapshots::tests::{FILE, SIZE, begin, mount_with, open, run, truncate};
+use crate::snapshots::tests::{FILE, SIZE, allocate, begin, mount_with, open, run, truncate};
 use crate::{Errno, completion};
 use cairn_env::Buf;
 use cairn_types::ClientId;
@@ -60,7 +60,7 @@ fn a_file_does_not_grow_over_old_data_that_could_not_be_zeroed() {
     type Growth = fn(&Rc<Core>, u64) -> Option<Result<(), Errno>>;
     let growths: [Growth; 3] = [
         |core, handle| write(core, handle, 2 * SIZE),
-        |core, handle| begin(|done| core.fallocate(handle, 0, 2 * SIZE, 0, done)).get(),
+        |core, handle| allocate(core, handle, 2 * SIZE, 0).get(),
         |core, _| truncate(core, 2 * SIZE).get(),
     ];
     for grow in growths {

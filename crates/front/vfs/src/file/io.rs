@@ -69,7 +69,9 @@ impl FileIo {
         let _in_flight = self.count_in_flight(file, matches!(op, BlockOp::Read { .. }));
         let _changing = changes.then(|| self.count_change(file));
         let written = match &op {
-            BlockOp::Write { offset, data, .. } => Some((*offset, data.len() as u64)),
+            BlockOp::Write { offset, data, .. } | BlockOp::CompareAndWrite { offset, data, .. } => {
+                Some((*offset, data.len() as u64))
+            }
             _ => None,
         };
         let losses = file.writes.losses();
@@ -136,6 +138,9 @@ impl FileIo {
         written: Option<(u64, u64)>,
         losses: u64,
     ) -> Errno {
+        if matches!(error, BlockError::Miscompare { .. }) {
+            return Errno::EAGAIN;
+        }
         self.leases.note_failure(file, volume, error, losses);
         if let Some((offset, len)) = written.filter(|_| !matches!(error, BlockError::Fenced | BlockError::Closed)) {
             // Part of the write may be stored. Past EOF it is discarded, or it would appear when the file grows.

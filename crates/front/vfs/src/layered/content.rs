@@ -201,7 +201,7 @@ impl Shared {
 
     fn submit(self: &Rc<Self>, op: BlockOp, done: BlockDone) {
         match &op {
-            BlockOp::Write { offset, data, .. } => {
+            BlockOp::Write { offset, data, .. } | BlockOp::CompareAndWrite { offset, data, .. } => {
                 self.data_end.set(self.data_end.get().max(offset + data.len() as u64))
             }
             BlockOp::Flush if self.has_lost_writes() => return done(Err(BlockError::LostWrites)),
@@ -236,7 +236,9 @@ impl Shared {
     fn submit_layered(self: &Rc<Self>, volume: cairn_export::Volume, mut op: BlockOp, done: BlockDone) {
         let capacity = volume.size();
         match &mut op {
-            BlockOp::Write { offset, data, .. } if *offset + data.len() as u64 > capacity => {
+            BlockOp::Write { offset, data, .. } | BlockOp::CompareAndWrite { offset, data, .. }
+                if *offset + data.len() as u64 > capacity =>
+            {
                 let offset = *offset;
                 let len = data.len() as u64;
                 if offset + len > LAYERED_SIZE_MAX {

@@ -1,6 +1,7 @@
 //! File system operations, one file per group.
 
 pub mod acl;
+pub mod allocate;
 pub mod attr;
 pub(crate) mod attr_cache;
 pub mod dir;

@@ -1,4 +1,4 @@
-//! Operations on byte ranges: `fallocate`, seeking data and holes, and `copy_file_range`.
+//! Operations on byte ranges: seeking data and holes, and `copy_file_range`.
 
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
@@ -28,24 +28,6 @@ pub struct CopyEnd {
 }
 
 impl Core {
-    /// `fallocate(2)`. Volumes are thin, so mode 0 only grows the file: it does not reserve space.
-    pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
-        operation::start(self, done, async move |core| {
-            loop {
-                let handle = core.handles.get_for_io(number)?;
-                match allocate_here(core, number, offset, len, mode).await {
-                    Err(FORWARD) if handle.has_lost_locks.get() => return Err(Errno::EIO),
-                    Err(FORWARD) => {}
-                    outcome => return outcome,
-                }
-                let action = FileAction::Allocate { offset, len, mode };
-                if forward(core, &handle.file, action, Buf::default()).await?.is_some() {
-                    return Ok(());
-                }
-            }
-        });
-    }
-
     /// The next data or hole at or after `offset`.
     pub fn seek(self: &Rc<Self>, number: u64, offset: u64, data: bool, caller: Caller, done: Done<u64>) {
         if let Some(handle) = self.handles.get(number).ok().filter(|it| snapshots::is_in_snapshot(it.file.inode)) {
@@ -74,47 +56,6 @@ impl Core {
             outcome => outcome,
         });
     }
-}
-
-async fn allocate_here(core: &Rc<Core>, number: u64, offset: u64, len: u64, mode: i32) -> Result<(), Errno> {
-    let handle = core.handles.get_for_io(number)?;
-    let file = &handle.file;
-    if file.protection.flags() != 0 {
-        return Err(Errno::EPERM);
-    }
-    let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
-    let kind = mode & !libc::FALLOC_FL_KEEP_SIZE;
-    // It reserves nothing, but a range that could not be filled is refused.
-    let range = quotas::ByteRange { offset, len: if kind == 0 { len } else { 0 } };
-    let _reservation = quotas::admit(core, file, range).await?;
-    let new_end = if keeps_size { 0 } else { offset.saturating_add(len) };
-    core.io.prepare_change(file, new_end, None).await?;
-    core.handles.get_for_io(number)?;
-    if len == 0 {
-        return Err(Errno::EINVAL);
-    }
-    let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(Errno::EFBIG)?;
-    let punches = match kind {
-        0 | libc::FALLOC_FL_ZERO_RANGE => false,
-        libc::FALLOC_FL_PUNCH_HOLE if keeps_size => true,
-        _ => return Err(Errno::EOPNOTSUPP),
-    };
-    let inside = end.min(file.size()).saturating_sub(offset);
-    if kind != 0 && inside > 0 {
-        // A discard would report success and leave a lost chunk unreadable. If the range reaches EOF, `ZeroRest` lets
-        // the client drop such a chunk.
-        let op = if file.coming_end() <= end {
-            BlockOp::ZeroRest { offset, len }
-        } else {
-            BlockOp::WriteZeroes { offset, len, fua: false }
-        };
-        core.io.run(file, LeaseMode::Exclusive, op).await?;
-        core.dirty.note_estimate(file);
-        file.range_punched(if punches { inside } else { 0 }, core.backend.wall());
-    }
-    core.dirty.note_grown(file, new_end);
-    let hides_end = end >= file.size() && !file.attributes.is_size_stored();
-    survival::secure(core, &handle, None, hides_end).await
 }
 
 async fn seek_here(core: &Core, file: &Rc<File>, mut offset: u64, data: bool, caller: Caller) -> Result<u64, Errno> {

@@ -7,6 +7,7 @@ use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::credentials::Credentials;
 use crate::kernel::interrupts::Caller;
+use crate::ops::allocate::Allocation;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::WriteArgs;
 use crate::ops::setattr::times;
@@ -160,7 +161,8 @@ impl Core {
                 ((size, 0), completion(|done| self.setattr(inode, set, by, done)).await.map(drop))
             }
             FileAction::Allocate { offset, len, mode } => {
-                ((offset, len), completion(|done| self.fallocate(handle, offset, len, mode, done)).await)
+                let request = Allocation { offset, len, mode };
+                ((offset, len), completion(|done| self.fallocate(handle, request, caller, done)).await)
             }
         };
         completion(|done| self.notifier.invalidate_range(inode, Some(changed), Box::new(|| done(Ok(()))))).await?;

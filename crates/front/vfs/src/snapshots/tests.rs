@@ -249,6 +249,9 @@ impl Volume for Content {
                 ("write", BlockReply::Done)
             }
             BlockOp::Flush => ("flush", BlockReply::Done),
+            BlockOp::Extents { offset, len } => {
+                return done(Ok(BlockReply::Extents(vec![cairn_env::block::Extent { offset, len, data: true }])));
+            }
             _ => ("zero", BlockReply::Done),
         };
         let error = if step == "flush" { BlockError::LostWrites } else { BlockError::NoSpace };
@@ -306,6 +309,11 @@ fn write(core: &Rc<Core>, handle: u64) -> Outcome {
     begin(|done| core.write(handle, write, done))
 }
 
+pub(crate) fn allocate(core: &Rc<Core>, handle: u64, len: u64, mode: i32) -> Outcome {
+    let request = crate::ops::allocate::Allocation { offset: 0, len, mode };
+    begin(|done| core.fallocate(handle, request, Caller::Thread(0), done))
+}
+
 pub(crate) fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
     begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
 }
@@ -333,8 +341,8 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
                 }
                 1 => truncate(&core, 1),
                 2 => truncate(&core, 2 * SIZE),
-                3 => begin(|done| core.fallocate(handle, 0, 1, libc::FALLOC_FL_ZERO_RANGE, done)),
-                _ => begin(|done| core.fallocate(handle, 0, 2 * SIZE, 0, done)),
+                3 => allocate(&core, handle, 1, libc::FALLOC_FL_ZERO_RANGE),
+                _ => allocate(&core, handle, 2 * SIZE, 0),
             };
             world.expect(&[&["ask", "preserve"][..], steps].concat()).await;
             assert_eq!((outcome.get(), write(&core, handle).get()), (Some(Ok(())), Some(Ok(()))));

@@ -15,7 +15,7 @@ use cairn_admin::{Error, Result};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_nbd::Origin;
-use cairn_records::attachments::fence_key;
+use cairn_records::attachments::{fence_key, fence_keys};
 use cairn_records::claims::{Claim, Guest};
 use cairn_stdx::planted;
 use cairn_wire::mds::layers::ChainOf;
@@ -90,7 +90,9 @@ impl Export {
     /// Opens the volume, and keeps it until [`Export::stop`]. `handed_over` comes from a server that has just closed
     /// it. If the guests of an earlier server have lost the volume, it succeeds, and their requests fail.
     pub async fn start(self: &Rc<Self>, handed_over: Option<History>) -> Result<()> {
-        let history = handed_over.or_else(|| self.claimed_history());
+        let claimed = self.claimed_history();
+        let watch = claimed.and_then(|history| history.watch);
+        let history = handed_over.map(|history| History { watch, ..history }).or(claimed);
         if self.claim.borrow().is_lost {
             self.lose(&Error::Forbidden("the previous server had lost it".to_owned()));
         } else {
@@ -225,11 +227,12 @@ impl Export {
     }
 
     fn claimed_history(&self) -> Option<History> {
-        let Claim { baseline, unflushed_since, snapshot, .. } = *self.claim.borrow();
+        let Claim { baseline, unflushed_since, watch, snapshot, .. } = *self.claim.borrow();
         // Its guests have shared the volume with other writers so far.
-        let was_shared = self.sharing == Sharing::Exclusive && snapshot.is_none() && baseline.is_none();
+        let was_shared =
+            self.sharing == Sharing::Exclusive && snapshot.is_none() && baseline.is_none() && watch.is_none();
         let has_guests = !self.guests.borrow().known().is_empty() && !planted!("restart_forgets_the_baseline");
-        (has_guests && !was_shared).then_some(History { baseline, unflushed_since })
+        (has_guests && !was_shared).then_some(History { baseline, unflushed_since, watch })
     }
 
     async fn open(&self, history: Option<History>) -> Result<()> {
@@ -257,10 +260,10 @@ impl Export {
         let ChainOf::Volume(volume) = self.chain_of() else { return Ok(()) };
         let local = &self.session.site.local;
         let id = attachments::identify(local, &volume.0.to_string()).await?.id;
-        let key = fence_key(&self.claim.borrow().host, &id);
-        let revision = claims::fence_revision(&local.cluster, Some(&key)).await?;
+        let Claim { host, host_id, .. } = self.claim.borrow().clone();
+        let revision = claims::fence_revision(&local.cluster, &fence_keys(&host, &host_id, &id)).await?;
         let mut claim = self.claim.borrow_mut();
-        claim.fence_key = Some(key);
+        claim.fence_key = Some(fence_key(&host, &id));
         claim.fence_revision = revision;
         self.fence_revision.set(Some(revision));
         Ok(())
@@ -270,12 +273,12 @@ impl Export {
         let site = self.session.site.clone();
         let forwarded = matches!(self.sharing, Sharing::Shared | Sharing::Migratable).then(|| self.chain_of());
         let recorded_session = Rc::new(Cell::new(None));
-        let key = self.claim.borrow().fence_key.clone();
+        let keys = self.claim.borrow().fence_keys();
         let known = Rc::clone(&self.fence_revision);
         Rc::new(move |_| {
             let site = site.clone();
             let recorded_session = Rc::clone(&recorded_session);
-            let key = key.clone();
+            let keys = keys.clone();
             let known = Rc::clone(&known);
             Box::pin(async move {
                 // A server that forwards has no lease. So a fence finds this record, or is found below.
@@ -285,7 +288,7 @@ impl Export {
                 {
                     recorded_session.set(session);
                 }
-                let revision = claims::fence_revision(&site.cluster, key.as_deref()).await?;
+                let revision = claims::fence_revision(&site.cluster, &keys).await?;
                 known.set(known.get().or(Some(revision)));
                 if Some(revision) > known.get() { Err(fenced()) } else { Ok(()) }
             })
@@ -391,6 +394,7 @@ impl Export {
             let history = volume.history();
             claim.baseline = history.baseline;
             claim.unflushed_since = history.unflushed_since;
+            claim.watch = history.watch;
             claim.size = volume.gate.size();
         }
         claim.session = session;
@@ -403,12 +407,14 @@ impl Export {
     async fn forget_gone_guests(&self) -> Result<()> {
         let closed = self.guests.borrow().closed();
         if !closed.is_empty() {
-            let are_gone = match self.volume() {
-                _ if planted!("hang_up_ends_a_stale_guest") => true,
-                Some(volume) => !volume.is_overtaken().await.or_else(is_deleted)?,
-                None => false,
+            let is_overtaken = match self.volume() {
+                _ if planted!("hang_up_ends_a_stale_guest") => Some(false),
+                Some(volume) => volume.is_overtaken().await.or_else(is_deleted)?,
+                None => Some(true),
             };
-            self.guests.borrow_mut().settle(&closed, are_gone);
+            if let Some(is_overtaken) = is_overtaken {
+                self.guests.borrow_mut().settle(&closed, !is_overtaken);
+            }
         }
         self.guests.borrow_mut().forget(claims::has_ended);
         let is_lost = self.claim.borrow().is_lost;
@@ -443,8 +449,8 @@ impl Export {
     }
 }
 
-fn is_deleted(error: Error) -> Result<bool> {
-    if error.is_not_found() { Ok(true) } else { Err(error) }
+fn is_deleted(error: Error) -> Result<Option<bool>> {
+    if error.is_not_found() { Ok(Some(true)) } else { Err(error) }
 }
 
 impl BlockDevice for Export {

@@ -80,7 +80,7 @@ impl Settings {
     /// The claims that earlier servers of this host have left for guests that may still be there.
     async fn earlier_claims(&self, site: &Site, server: Server) -> Result<Vec<Claim>> {
         let claims = claims::of_this_host(&site.local, &self.host.id).await?.into_iter();
-        let own = claims.filter(|claim| claim.server == server && claim.host == self.host.name);
+        let own = claims.filter(|claim| claim.server == server);
         Ok(own.map(|claim| Claim { read_only: self.read_only, ..claim }).collect())
     }
 

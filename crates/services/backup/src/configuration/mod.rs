@@ -100,6 +100,7 @@ async fn ensure_stored(local: &Local, target: &BackupTarget, configuration: &Con
     let key = cairn_admin::keys::find(local, key_name).await?;
     let master = key.open(&local.client).await?;
     let storage = targets::open(&store, &target.name).await?.storage;
+    targets::check_is_outside(local, &storage).await?;
     keys::publish_to(local, &target.name, &storage, &Series::own(local, Series::METADATA), &key.id).await?;
     let cluster = own_cluster(local);
     let mut own = file::ids(&storage).await?;

@@ -4,7 +4,7 @@
 //! unreachable, so nothing is written to it, and nothing is reported as missing.
 
 use super::watch::Watch;
-use super::{Backend, Depth, MARKER, check_count};
+use super::{Backend, Depth, Keeper, MARKER, check_count};
 use crate::{Error, Result};
 use cairn_client::cluster::host_name;
 use cairn_fuse::MountEntry;
@@ -104,9 +104,10 @@ fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 impl Backend for Directory {
-    fn mounted_cluster(&self) -> Option<String> {
-        let existing = self.root.ancestors().find_map(|path| path.canonicalize().ok())?;
-        MountEntry::of_device(existing.metadata().ok()?.dev())?.cluster(&existing)
+    fn keeper(&self) -> Result<Option<Keeper>> {
+        let existing = self.root.ancestors().find_map(|path| path.canonicalize().ok());
+        let cluster = existing.and_then(|path| MountEntry::of_device(path.metadata().ok()?.dev())?.cluster(&path));
+        Ok(cluster.map(Keeper::Mount))
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {

@@ -37,11 +37,17 @@ pub(crate) enum Depth {
     All,
 }
 
+/// A cluster that stores a target.
+pub(crate) enum Keeper {
+    /// A mount tells its name.
+    Mount(String),
+    /// A gateway tells its id.
+    Gateway(String),
+}
+
 trait Backend: Send + Sync {
-    /// The cluster on whose mount the objects lie.
-    fn mounted_cluster(&self) -> Option<String> {
-        None
-    }
+    /// The cluster on whose mount, or in whose bucket, the objects lie.
+    fn keeper(&self) -> Result<Option<Keeper>>;
 
     /// Durable when it returns. A reader sees the whole object or none.
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()>;
@@ -109,8 +115,8 @@ impl Storage {
         settled.map(drop).map_err(|_| Error::Unreachable("the target has not answered earlier requests".to_owned()))
     }
 
-    pub async fn mounted_cluster(&self) -> Result<Option<String>> {
-        self.call(|backend| Ok(backend.mounted_cluster())).await
+    pub async fn keeper(&self) -> Result<Option<Keeper>> {
+        self.call(|backend| backend.keeper()).await
     }
 
     pub async fn put(&self, key: String, bytes: Vec<u8>) -> Result<()> {

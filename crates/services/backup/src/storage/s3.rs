@@ -1,11 +1,12 @@
 //! Objects in a bucket of an S3 service. `rusty-s3` signs the requests, and `ureq` sends them.
 
-use super::{Backend, BucketPage, Depth, REQUESTS_MAX, check_count};
+use super::{Backend, BucketPage, Depth, Keeper, MARKER, REQUESTS_MAX, check_count};
 use crate::targets::BackupTarget;
 use crate::{Error, Result};
 use cairn_admin::Error::Invalid;
 use cairn_admin::outbound;
 use cairn_feeds::answer::ErrorAnswer;
+use cairn_records::s3::CLUSTER_HEADER;
 use md5::{Digest, Md5};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use std::io::Read;
@@ -114,6 +115,15 @@ impl S3 {
 }
 
 impl Backend for S3 {
+    fn keeper(&self) -> Result<Option<Keeper>> {
+        let object = format!("{}{MARKER}", self.prefix);
+        let url = self.bucket.get_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
+        let response = self.agent.get(url.as_str()).call();
+        let header = response.as_ref().ok().and_then(|it| it.headers().get(CLUSTER_HEADER)?.to_str().ok());
+        let keeper = header.map(|id| Keeper::Gateway(id.to_owned()));
+        self.body(response, &format!("read {MARKER}"), ERROR_SIZE_MAX).map(|_| keeper)
+    }
+
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
         let object = format!("{}{key}", self.prefix);
         // The signature does not cover the body, and buckets with object lock require this header.

@@ -255,6 +255,9 @@ impl Attempt {
 
     /// Does the job from its last checkpoint on.
     pub async fn run(&self) -> Result<()> {
+        if self.job.kind == Kind::Backup {
+            targets::check_is_outside(&self.local, &self.repository().await?.storage).await?;
+        }
         if self.job.kind != Kind::Restore {
             return self.run_task().await;
         }

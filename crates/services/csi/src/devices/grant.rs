@@ -36,7 +36,7 @@ impl Grant {
             read_only: saved.read_only,
             sharing: if saved.multi_writer { Sharing::Shared } else { Sharing::Exclusive },
             waits_for_space: true,
-            history: is_resumed.then_some(History { baseline: saved.baseline, unflushed_since: None }),
+            history: is_resumed.then_some(History::of(saved.baseline)),
             guard: Some(self.guard()),
             save_unflushed: None,
         };

@@ -79,10 +79,10 @@ async fn carry_out(local: &Local, step: &FenceStep) -> Result<Vec<u64>> {
     let revoked: Vec<ClientId> = sessions.iter().copied().map(ClientId).collect();
     clients::revoke_writers(&local.client, &revoked).await?;
     let owned = volumes_of(local, &state, node).await?;
-    let host_name = &operations::member(&state, node)?.host_name;
+    let member = operations::member(&state, node)?;
     for info in &owned {
-        if let Err(error) = attachments::claims::mark_lost(local, host_name, info.volume).await {
-            tracing::warn!("volume {} still counts as in use on {host_name}: {error}", info.name);
+        if let Err(error) = attachments::claims::mark_lost(local, &member.host_id, info.volume).await {
+            tracing::warn!("volume {} still counts as in use on {}: {error}", info.name, member.host_name);
         }
     }
     let raise_all = async {

@@ -319,7 +319,9 @@ impl Guest {
             let log = self.host.path(&format!("run/{}.nbd{index}", self.name));
             let access =
                 self.settings.socket_group.map_or("--unix-mode=600".to_owned(), |id| format!("--unix-group={id}"));
-            command.args(["nbd", "serve", "--shared", "--no-tcp", "--unix", &socket, &access, "--"]).args(volumes);
+            let is_shared = definition.disks().iter().any(|it| it.is_shareable && it.socket.as_ref() == Some(&socket));
+            let sharing = if is_shared { "--shared" } else { "--migratable" };
+            command.args(["nbd", "serve", sharing, "--no-tcp", "--unix", &socket, &access, "--"]).args(volumes);
             process::log_to(&mut command, &log);
             self.servers.push((process::spawn(&mut command)?, log));
             while tokio::net::UnixStream::connect(&socket).await.is_err() {

@@ -53,6 +53,8 @@ pub struct Disk {
     pub volume: Option<String>,
     /// The Unix socket of its NBD server.
     pub socket: Option<String>,
+    /// Other domains write to it too.
+    pub is_shareable: bool,
 }
 
 impl Disk {
@@ -68,6 +70,7 @@ impl Disk {
             target,
             volume,
             socket: nbd.and_then(|it| it.child("host")?.attribute("socket")).map(str::to_owned),
+            is_shareable: disk.child("shareable").is_some(),
         })
     }
 }

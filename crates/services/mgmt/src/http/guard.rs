@@ -5,7 +5,7 @@ use super::members::FromMember;
 use super::problem::{ApiResult, Problem};
 use super::rules::{Login, Rules, route_of};
 use super::upload::Upload;
-use super::{audit, auth, streams};
+use super::{audit, auth, known, streams};
 use crate::App;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -47,6 +47,12 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
         tokio::spawn(upload.linger());
     }
     Ok(response)
+}
+
+/// The middleware of the routes that anybody may read.
+pub async fn guard_public(request: Request, next: Next) -> ApiResult<Response> {
+    let (parts, body) = request.into_parts();
+    Ok(handle(parts, read(body).await?, next).await)
 }
 
 /// Takes `attempt` away from a change, which has an audit event of its own.
@@ -164,6 +170,9 @@ pub(crate) async fn commit_eventually(app: App, batch: Batch) {
 }
 
 async fn handle(parts: Parts, body: Bytes, next: Next) -> Response {
+    if let Err(problem) = known::check(&parts, &body) {
+        return problem.into_response();
+    }
     let request = Request::from_parts(parts, body.into());
     let response = isolate_future("an API request", pin!(next.run(request))).await;
     response.unwrap_or_else(|| Problem::internal("the server failed; its log has the cause").into_response())

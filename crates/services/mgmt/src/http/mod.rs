@@ -10,6 +10,7 @@ pub(crate) mod endpoint;
 pub mod extract;
 pub(crate) mod guard;
 pub(crate) mod idempotency;
+pub mod known;
 pub(crate) mod members;
 pub mod page;
 pub(crate) mod precondition;

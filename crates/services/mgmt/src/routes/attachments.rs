@@ -25,6 +25,9 @@ struct NewAttachment {
     /// Lets its guest migrate live. Set it on both hosts.
     #[serde(default)]
     migratable: bool,
+    /// Lets several hosts write at the same time, for a cluster file system. Set it on all of them.
+    #[serde(default)]
+    shared: bool,
     /// Attaches it again after a reboot of the host.
     #[serde(default)]
     persistent: bool,
@@ -48,7 +51,7 @@ async fn list_attachments(_: Viewer, app: App, Query(page): Query<PageQuery>) ->
 /// Makes a volume a block device or a socket of a host. It answers when that exists, also if it existed before.
 #[utoipa::path(post, path = "/attachments", tag = "attachments", request_body = NewAttachment,
     responses((status = 201, body = Attachment)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("as host migratable persistent read_only volume")
+    extensions(("x-cairn" = json!(Rules::NONE.records("as host migratable persistent read_only shared volume")
         .deed("attach", "a volume")))))]
 async fn attach_volume(
     _: Operator,
@@ -62,7 +65,8 @@ async fn attach_volume(
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error.into()),
         }
-        let options = AttachOptions { kind: new.kind, migratable: new.migratable, persistent: new.persistent };
+        let NewAttachment { kind, migratable, shared, persistent, .. } = new;
+        let options = AttachOptions { kind, migratable, shared, persistent };
         attachments::attach(&local, &new.host, &new.volume, new.read_only, options).await
     });
     Ok((StatusCode::CREATED, Json(attached.await?)))

@@ -64,7 +64,8 @@ mod volume_list;
 mod volume_relations;
 mod volumes;
 
-use crate::http::{document, guard::guard, members, precondition, proxy};
+use crate::http::guard::{guard, guard_public};
+use crate::http::{document, members, precondition, proxy};
 use crate::prelude::*;
 use axum::Router;
 use axum::body::Bytes;
@@ -72,9 +73,12 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
+use std::sync::LazyLock;
 
 /// The path below which the API lies.
 pub(crate) const BASE: &str = "/api/v1";
+
+pub(crate) static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(openapi);
 
 fn api() -> OpenApiRouter<App> {
     // Called through pointers, because they would be inlined into one function that takes long to compile.
@@ -155,16 +159,16 @@ pub fn openapi() -> serde_json::Value {
 }
 
 pub(crate) fn router(app: &App) -> Router {
-    let (api, routes) = api().split_for_parts();
-    let document = Bytes::from(document::complete(&routes).to_string());
+    let (api, _) = api().split_for_parts();
+    let document = Bytes::from(DOCUMENT.to_string());
     let document = move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], document.clone()));
+    let public = health::root_routes().route(&format!("{BASE}/openapi.json"), axum::routing::get(document));
     let api = api.route_layer(from_fn_with_state(app.clone(), members::dispatch));
     let reads: Router = api.clone().route_layer(from_fn_with_state(app.clone(), guard)).with_state(app.clone());
     api.route_layer(from_fn_with_state(precondition::Reader(reads), precondition::check))
         .merge(metrics::root_routes())
         .route_layer(from_fn_with_state(app.clone(), guard))
-        .route(&format!("{BASE}/openapi.json"), axum::routing::get(document))
-        .merge(health::root_routes())
+        .merge(public.route_layer(from_fn(guard_public)))
         .method_not_allowed_fallback(wrong_method)
         .layer(map_response(add_headers))
         .layer(from_fn(proxy::adapt))

@@ -136,12 +136,16 @@ struct NewJoinToken {
     key_name: Option<String>,
 }
 
-/// Creates a one-time token for `cairn node join`.
+/// Creates a one-time token for `cairn node join`. It ends with the credential of this request.
 #[utoipa::path(post, path = "/security/invitations", tag = "security", request_body = NewJoinToken,
     responses((status = 201, body = JoinToken)),
     extensions(("x-cairn" = json!(Rules::NONE.deed("invite", "a host")
         .records("expires_in_seconds grants key_name")))))]
-async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiResult<(StatusCode, Json<JoinToken>)> {
+async fn invite_node(
+    Admin(caller): Admin,
+    app: App,
+    Json(new): Json<NewJoinToken>,
+) -> ApiResult<(StatusCode, Json<JoinToken>)> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
     let mut grants = new.grants.as_ref().map(|_| Grants::new());
     for (project, right) in new.grants.into_iter().flatten() {
@@ -151,10 +155,13 @@ async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiRe
         let Some(grants) = grants.filter(|_| new.expires_in_seconds.is_none()) else {
             return Err(cairn_admin::Error::Invalid("a key file needs grants, and does not expire".into()).into());
         };
-        let token = app.run(async move |local| invitations::create_key_file(&local, &name, grants).await).await?;
+        let token = app
+            .run(async move |local| invitations::create_key_file(&local, &name, grants, Some(&caller)).await)
+            .await?;
         return Ok((StatusCode::CREATED, Json(JoinToken { token, expires_ns: 0 })));
     }
-    let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds, grants).await).await?;
+    let mut tokens =
+        app.run(async move |local| invitations::invite(&local, 1, seconds, grants, Some(&caller)).await).await?;
     Ok((StatusCode::CREATED, Json(tokens.remove(0))))
 }
 

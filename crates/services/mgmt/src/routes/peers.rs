@@ -84,8 +84,8 @@ async fn remove_peer(
 #[utoipa::path(post, path = "/peer-invitations", tag = "peers", request_body = NewInvitation,
     responses((status = 201, body = CreatedInvitation)),
     extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds member name")))))]
-async fn invite_peer(_: Admin, app: App, Json(new): Json<NewInvitation>) -> Created<CreatedInvitation> {
-    app.run(async move |local| peers::invite(&Site::new(&local), new).await).await.map(created)
+async fn invite_peer(Admin(caller): Admin, app: App, Json(new): Json<NewInvitation>) -> Created<CreatedInvitation> {
+    app.run(async move |local| peers::invite(&Site::new(&local), new, Some(&caller)).await).await.map(created)
 }
 
 /// Lists the exports to and from peers.

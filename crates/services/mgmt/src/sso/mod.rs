@@ -74,6 +74,8 @@ pub async fn set(local: &Local, change: SsoChange) -> Result<Sso> {
         with_provider(&new, |_| Ok(())).await?;
     }
     store.commit(Batch::new().expect(sso::KEY, revision).put(sso::KEY, &new)).await?;
+    let ended = cairn_admin::access::grants::cancel_ended(&store).await;
+    ended.map_err(|error| cairn_admin::Error::Partial(error.into()))?;
     Ok(new.settings)
 }
 

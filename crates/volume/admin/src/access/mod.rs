@@ -6,6 +6,7 @@
 //! Functions that change something take a [`Batch`](cairn_service::Batch), which is committed with the change.
 
 mod caller;
+pub mod grants;
 mod password;
 mod scope;
 pub mod sessions;

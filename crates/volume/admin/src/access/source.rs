@@ -1,6 +1,6 @@
-//! The credential with which a token was created. The token ends with it, and never allows more than it does now.
+//! The credential with which a token or an invitation was created. That ends with it, and never allows more than it does.
 
-use super::{Caller, Role, sso, users};
+use super::{Caller, Role, sso, tokens, users};
 use crate::{Local, Result};
 use cairn_service::Store;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,13 @@ impl Source {
             Self::Token { id } => format!("token:{id}"),
             Self::Host { key } => format!("host:{key:.16}"),
         }
+    }
+
+    /// The present role of this credential. None if it has ended.
+    pub async fn role(&self, store: &Store) -> Result<Option<Role>> {
+        let Self::Token { id } = self else { return Ok(self.grant(store).await?.map(|(role, _)| role)) };
+        let Some(token) = tokens::read(store, id).await? else { return Ok(None) };
+        Ok(tokens::caller(store, token).await?.map(|caller| caller.role))
     }
 
     /// The present role of this credential, and the records that give it. None if the credential has ended.

@@ -1,5 +1,6 @@
 //! Bearer tokens, written as `cairn_ID_SECRET`.
 
+use super::grants;
 use super::source::Source;
 use super::users::UserRecord;
 use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, sso, users};
@@ -290,19 +291,24 @@ pub async fn create(store: &Store, batch: Batch, new: NewToken) -> Result<Create
 /// Like [`create`], for a token that ends with the credential of `creator`.
 #[boxed]
 pub async fn create_by(store: &Store, batch: Batch, new: NewToken, creator: &Caller) -> Result<CreatedToken> {
-    let mut source = Some(Source::of(creator));
-    if let Some(Source::Token { id }) = &source {
+    if creator.token.as_ref().is_some_and(|name| name.starts_with(MANAGER_PREFIX)) {
+        let text = "a token would end with this link to the manager; create it in the cluster's own console";
+        return Err(Error::Refused(text.to_owned()));
+    }
+    create_from(store, batch, new, source_of(store, creator).await?, Some(creator.creator())).await
+}
+
+/// The credential with which all that `creator` grants will end.
+pub(super) async fn source_of(store: &Store, creator: &Caller) -> Result<Option<Source>> {
+    let source = Source::of(creator);
+    if let Source::Token { id } = &source {
         let parent = require(store, id).await?.value;
-        if parent.name.starts_with(MANAGER_PREFIX) {
-            let text = "a token would end with this link to the manager; create it in the cluster's own console";
-            return Err(Error::Refused(text.to_owned()));
-        }
         // A login link only stands for the host that has printed it.
         if parent.name == LOGIN_LINK {
-            source = parent.source;
+            return Ok(parent.source);
         }
     }
-    create_from(store, batch, new, source, Some(creator.creator())).await
+    Ok(Some(source))
 }
 
 /// The expiry of a new token, which may not outlast its source.
@@ -432,6 +438,7 @@ pub async fn delete_created_by(store: &Store, creator: &str) -> Result<Vec<Token
             deleted.push(token);
         }
     }
+    grants::cancel_ended(store).await.map_err(|error| Error::Partial(error.into()))?;
     if deleted.is_empty() {
         return Err(Error::NotFound(format!(
             "no token was created by `{creator}`; `cairn token list` names the creators"
@@ -472,12 +479,12 @@ fn is_made_with_password(token: &TokenRecord, name: &str) -> bool {
     matches!(&token.source, Some(Source::Password { user, .. }) if user == name)
 }
 
-/// Their source has ended, so they are refused already. This takes them off the list.
+/// Their source has ended, so they are refused already. This takes them off the list, and cancels the invitations.
 async fn delete_matching(store: &Store, matches: impl Fn(&TokenRecord) -> bool) -> Result<()> {
     for token in with_descendants(store, matches).await? {
         store.commit(Batch::new().delete(token.key)).await?;
     }
-    Ok(())
+    grants::cancel_ended(store).await
 }
 
 /// The tokens that match, and all that were created with them.

@@ -151,9 +151,11 @@ pub async fn update(
         user.password = PasswordHash::new(password).await?;
     }
     store.commit(batch.expect(&key, revision).put(&key, &user)).await?;
-    if password.is_some() {
-        tokens::delete_made_with_password(store, name).await.map_err(|error| Error::Partial(error.into()))?;
-    }
+    let ended = match password {
+        Some(_) => tokens::delete_made_with_password(store, name).await,
+        None => super::grants::cancel_ended(store).await,
+    };
+    ended.map_err(|error| Error::Partial(error.into()))?;
     Ok(user.into())
 }
 

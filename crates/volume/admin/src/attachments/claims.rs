@@ -1,5 +1,6 @@
 //! Reads and releases claims, and finds out whether their guests are gone. Design: `docs/design/guests.md`.
 
+use super::hosts::NamedHost;
 use crate::{Error, Local, Result, cluster};
 use cairn_env_real::runtime::sleep;
 use cairn_export::Cluster;
@@ -9,6 +10,7 @@ use cairn_records::recovery::Baseline;
 use cairn_service::{Batch, Handle, Stored, table};
 use cairn_types::VolumeId;
 use cairn_wire::mds::{SessionInfo, ask};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -111,9 +113,10 @@ pub async fn of_this_host(local: &Local, host_id: &str) -> Result<Vec<Claim>> {
 
 /// Ends the claims of a host that was fenced, whose guests will run elsewhere. Its servers have been revoked.
 #[boxed]
-pub async fn mark_lost(local: &Local, host: &str, volume: VolumeId) -> Result<()> {
+pub async fn mark_lost(local: &Local, host_id: &str, volume: VolumeId) -> Result<()> {
     let store = Handle::attach(&local.client, &local.cluster).store();
-    for Stored { key, value, revision, .. } in list(&local.cluster, &format!("{}{host}/", prefix(volume))).await? {
+    let claims = list(&local.cluster, &prefix(volume)).await?.into_iter();
+    for Stored { key, value, revision, .. } in claims.filter(|stored| stored.value.host_id == host_id) {
         store.commit(Batch::new().expect(&key, revision).put(&key, &Claim { is_lost: true, ..value })).await?;
     }
     Ok(())
@@ -171,17 +174,21 @@ pub(crate) async fn is_void(cluster: &Cluster, claim: &Claim) -> Result<bool> {
             return Ok(true);
         }
     }
-    if fence_revision(cluster, claim.fence_key.as_deref()).await? > claim.fence_revision {
+    if fence_revision(cluster, &claim.fence_keys()).await? > claim.fence_revision {
         return Ok(true);
     }
     Ok(claim.server != Server::Attachment && claim.boot == boot_id() && claim.guests.iter().all(has_ended))
 }
 
-/// The revision of a fence, or zero if there is none.
+/// The revision of the latest of these fences, or zero if there is none.
 #[boxed]
-pub async fn fence_revision(cluster: &Cluster, key: Option<&str>) -> Result<u64> {
-    let Some(key) = key else { return Ok(0) };
-    Ok(cluster.ask(ask::services::Get { key: key.to_owned() }).await?.map_or(0, |entry| entry.revision))
+pub async fn fence_revision(cluster: &Cluster, keys: &[String]) -> Result<u64> {
+    let mut latest = 0;
+    for key in keys {
+        let fence = cluster.ask(ask::services::Get { key: key.clone() }).await?;
+        latest = latest.max(fence.map_or(0, |entry| entry.revision));
+    }
+    Ok(latest)
 }
 
 /// Takes an operator's word that the guests of `nbd serve` and `vhost serve` on `host` have stopped using a volume.
@@ -194,7 +201,9 @@ pub async fn release(local: &Local, host: &str, name: &str) -> Result<bool> {
         Err(error) => return Err(error.into()),
     };
     let mut claims = list(&local.cluster, CLAIMS).await?;
-    claims.retain(|stored| stored.value.host == host && stored.value.server != Server::Attachment);
+    claims.retain(|stored| stored.value.server != Server::Attachment);
+    let named = NamedHost::find(local, host).await?;
+    claims.retain(|stored| named.is(&stored.value.host, &stored.value.host_id));
     // The name may have passed to another volume, whose guests are not those that the operator means.
     if claims.iter().any(|stored| Some(stored.value.chain_of()) == of) {
         claims.retain(|stored| Some(stored.value.chain_of()) == of);
@@ -203,6 +212,11 @@ pub async fn release(local: &Local, host: &str, name: &str) -> Result<bool> {
     }
     if claims.is_empty() {
         return Ok(false);
+    }
+    let ids = BTreeSet::from_iter(claims.iter().map(|stored| stored.value.host_id.as_str()));
+    if ids.len() > 1 {
+        let ids = Vec::from_iter(ids).join(", ");
+        return Err(Error::Invalid(format!("several hosts with guests are or were called {host}; give its id: {ids}")));
     }
     let mut sessions = cluster::stat(&local.client).await?.clients;
     // The session of a server that was killed lasts for one more term.

@@ -4,6 +4,7 @@
 //! deletes the record after it has closed the volume. So once there is a fence and no record, the host takes no new
 //! lease, and a new epoch ends the one that it may have had.
 
+use super::hosts::NamedHost;
 use super::{Attachment, POLL_PERIOD, Subject, identify, key};
 use crate::clients::{self, TRANSIT_MAX};
 use crate::dependents::{self, Dependent};
@@ -16,7 +17,7 @@ use cairn_records::claims;
 use cairn_records::csi::{self, Publication};
 use cairn_records::locks::Mark;
 use cairn_records::volumes::HOLDERS;
-use cairn_service::{Batch, Handle, Store};
+use cairn_service::{Batch, Handle, Store, Stored};
 use cairn_types::{ClientId, VolumeId};
 use cairn_wire::mds::SessionInfo;
 use cairn_wire::mds::jobs::{AGENT_PURPOSE, BRIDGE_PURPOSE};
@@ -38,27 +39,44 @@ pub async fn fence(local: &Local, host: &str, volume: &str) -> Result<bool> {
     super::check_host_name(host)?;
     let subject = identify(local, volume).await?;
     let store = Handle::attach(&local.client, &local.cluster).store();
-    let was_attached =
-        store.list::<Attachment>(&key(&subject.id, "")).await?.iter().any(|record| record.value.host == host);
-    if !was_attached {
+    let attached = store.list::<Attachment>(&key(&subject.id, "")).await?;
+    let claims = super::claims::list(&local.cluster, &claims::prefix(VolumeId(subject.volume))).await?;
+    let mut named = NamedHost::find(local, host).await?;
+    attached.iter().for_each(|record| named.add(&record.value.host, host_id_of(record)));
+    claims.iter().for_each(|claim| named.add(&claim.value.host, &claim.value.host_id));
+    let was_attached = attached.iter().any(|record| named.ids.contains(host_id_of(record)));
+    if !was_attached && !claims.iter().any(|claim| named.ids.contains(&claim.value.host_id)) {
         check_is_meant(local, &store, host, &subject).await?;
     }
-    store.commit(Batch::new().put(fence_key(host, &subject.id), &Fence { volume: subject.name.clone() })).await?;
-    let was_served = enforce(local, &store, host, &subject).await.map_err(|error| Error::Partial(error.into()))?;
+    let fence = Fence { volume: subject.name.clone() };
+    // A server of the previous release obeys only a fence of the name that it started with.
+    let keys: Vec<_> = named.names.union(&named.ids).map(|host| fence_key(host, &subject.id)).collect();
+    store.commit(keys.iter().fold(Batch::new(), |batch, key| batch.put(key, &fence))).await?;
+    let enforced = async {
+        await_release(local, &store, &named, &keys, &subject.id).await?;
+        enforce(local, &store, &named, &subject).await
+    };
+    let was_served = enforced.await.map_err(|error| Error::Partial(error.into()))?;
     Ok(was_attached || was_served)
 }
 
+fn host_id_of(record: &Stored<Attachment>) -> &str {
+    record.key.rsplit('/').next().unwrap_or_default()
+}
+
 /// Returns true if the host had the volume other than by an attachment.
-async fn enforce(local: &Local, store: &Store, host: &str, subject: &Subject) -> Result<bool> {
-    await_release(local, store, host, &subject.id).await?;
+async fn enforce(local: &Local, store: &Store, host: &NamedHost<'_>, subject: &Subject) -> Result<bool> {
     if subject.snapshot.is_some() {
         return Ok(false);
     }
-    fence_publications(local, store, host, subject).await?;
+    fence_publications(local, store, host.name, subject).await?;
     let sessions = cluster::stat(&local.client).await?.clients;
     let users = users(local, store, subject, &sessions).await?;
+    let claims = super::claims::list(&local.cluster, &claims::prefix(VolumeId(subject.volume))).await?;
+    let own_claims = || claims.iter().map(|stored| &stored.value).filter(|claim| host.ids.contains(&claim.host_id));
     let is_left = |user: &&SessionInfo| {
-        user.host_name == host && Some(user.client) != local.client.session() && !acts_for_cluster(user)
+        let is_there = user.host_name == host.name || own_claims().any(|claim| claim.session == Some(user.client.0));
+        is_there && Some(user.client) != local.client.session() && !acts_for_cluster(user)
     };
     let left: Vec<_> = users.into_iter().filter(is_left).map(|user| user.client).collect();
     clients::revoke_writers(&local.client, &left).await?;
@@ -160,14 +178,18 @@ pub async fn raise_epoch(cluster: &Cluster, volume: VolumeId) -> Result<()> {
     }
 }
 
-async fn await_release(local: &Local, store: &Store, host: &str, id: &str) -> Result<()> {
+async fn await_release(local: &Local, store: &Store, host: &NamedHost<'_>, fences: &[String], id: &str) -> Result<()> {
     let mut polls = 0;
     loop {
-        // The host deletes a fence only after the record, so they are read in the other order.
-        let is_fenced = store.get::<Fence>(&fence_key(host, id)).await?.is_some();
+        // The host deletes its fences only after the record, so they are read in the other order.
+        let mut is_fenced = true;
+        for fence in fences {
+            is_fenced &= store.get::<Fence>(fence).await?.is_some();
+        }
         let records = store.list::<Attachment>(&key(id, "")).await?;
-        let Some(record) = records.into_iter().find(|record| record.value.host == host) else { return Ok(()) };
-        let volume = &record.value.volume;
+        let record = records.into_iter().find(|record| host.is(&record.value.host, host_id_of(record)));
+        let Some(record) = record else { return Ok(()) };
+        let Attachment { volume, host, .. } = &record.value;
         if !is_fenced {
             return Err(Error::Refused(format!("volume {volume} was attached on {host} again meanwhile")));
         }

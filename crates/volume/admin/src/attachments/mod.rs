@@ -2,6 +2,7 @@
 
 pub mod claims;
 mod fence;
+mod hosts;
 mod requests;
 
 pub use cairn_records::attachments::{Attachment, AttachmentKind, key};
@@ -29,6 +30,9 @@ pub struct AttachOptions {
     #[serde(rename = "as")]
     pub kind: AttachmentKind,
     pub migratable: bool,
+    /// Guests on several hosts write at the same time.
+    #[serde(default)]
+    pub shared: bool,
     pub persistent: bool,
 }
 

@@ -190,6 +190,7 @@ async fn execute(command: io::Result<Command>, request: &Request) -> io::Result<
         if *action == Action::Detach { vec!["detach"] } else { vec!["attach", "--as", options.kind.name()] };
     words.extend((*action == Action::AttachReadOnly).then_some("--read-only"));
     words.extend(options.migratable.then_some("--migratable"));
+    words.extend(options.shared.then_some("--shared"));
     words.extend(options.persistent.then_some("--persistent"));
     let mut command = tokio::process::Command::from(command?);
     command.args(["--output=json", "volume"]).args(&words).arg("--").arg(volume).stdin(Stdio::null());

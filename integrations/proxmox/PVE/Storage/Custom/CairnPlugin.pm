@@ -4,8 +4,8 @@ package PVE::Storage::Custom::CairnPlugin;
 #
 # With the transport `device`, each active disk is a block device of the node's attachment service.
 #
-# With `nbd`, each has a `cairn nbd serve --shared` in a transient systemd unit, which QEMU reaches through a Unix
-# socket. Containers and TPM state also get a block device from `cairn volume attach --shared`, in a second unit.
+# With `nbd`, each has a `cairn nbd serve --migratable` in a transient systemd unit, which QEMU reaches through a Unix
+# socket. Containers and TPM state also get a block device from `cairn volume attach --migratable`, in a second unit.
 #
 # The transport can change while guests run. So the files in $RUN_DIR, and not the setting, say what a disk has.
 
@@ -407,7 +407,8 @@ sub _start ($scfg, $server, $export, $id) {
         'NotifyAccess=all',              # An upgrade hands the server over to a new main process.
         'ExecStop=-/usr/share/cairn-pve/stop-server',
     );
-    my @serve = ('nbd', 'serve', $export, '--no-tcp', "--unix=$server->{socket}", $export =~ /\@/ ? () : '--shared');
+    my @serve = ('nbd', 'serve', $export, '--no-tcp', "--unix=$server->{socket}");
+    push @serve, '--migratable' if $export !~ /\@/;
     file_set_contents($server->{id}, $id);
     _start_unit($server, "Cairn NBD server of $export", \@properties, _cairn_command($scfg, @serve));
     return if _wait_until($START_SECONDS, sub { _is_listening($server) });
@@ -543,7 +544,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
             _stop_unit($device);
             file_set_contents($device->{mapped}, q{});
             # The processes of the device stay in the unit, and so outlive the task and the guest's own unit.
-            my @attach = _cairn_command($scfg, 'volume', 'attach', '--shared', $export);
+            my @attach = _cairn_command($scfg, 'volume', 'attach', '--migratable', $export);
             my @oneshot = ('Type=oneshot', 'RemainAfterExit=yes');
             eval { _start_unit($device, "Cairn block device of $export", \@oneshot, @attach); 1 }
                 or die "'$export' got no block device; see 'journalctl -u $device->{unit}'\n";

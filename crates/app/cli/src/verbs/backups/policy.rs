@@ -173,7 +173,7 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<Report> 
             return context.with_local(async |local| {
                 let jobs = policies::run(local, name).await?;
                 if jobs.is_empty() {
-                    eprintln!("note: the policy applies to no volume that is not being backed up already");
+                    eprintln!("note: the policy applies to nothing");
                 }
                 job::follow(local, jobs, !no_wait).await
             });

@@ -65,7 +65,7 @@ pub struct AttachArgs {
     #[arg(long = "as", value_name = "KIND", value_enum, default_value = "device")]
     pub kind: KindArg,
     /// Makes it the disk of a guest that can migrate live. Use it on both hosts. Writes are cached while one has it.
-    #[arg(long, conflicts_with = "shared")]
+    #[arg(long)]
     migratable: bool,
     /// Attaches it again after a reboot. It needs `cairn attach serve`.
     #[arg(long)]
@@ -73,8 +73,8 @@ pub struct AttachArgs {
     /// Refuses writes. Several hosts can attach a volume read-only.
     #[arg(long)]
     read_only: bool,
-    /// Lets other hosts use the volume too, with `attach --shared` or `nbd serve --shared`, as in a live migration.
-    #[arg(long, conflicts_with = "host")]
+    /// Lets several hosts write at the same time, for a cluster file system. Use it on all of them.
+    #[arg(long)]
     shared: bool,
     /// The kernel's driver. Default: ublk from Linux 6.16, where it can follow a resize, and otherwise NBD.
     #[arg(long, value_enum, conflicts_with = "host")]
@@ -130,7 +130,7 @@ fn attach(context: &Context, args: &AttachArgs) -> Result<Attachment> {
         KindArg::Vhost => AttachmentKind::Vhost,
         KindArg::Nbd => AttachmentKind::Nbd,
     };
-    let options = AttachOptions { kind, migratable: args.migratable, persistent: args.persistent };
+    let options = AttachOptions { kind, migratable: args.migratable, shared: args.shared, persistent: args.persistent };
     if let Some(host) = &args.host {
         return context.with_local(async |local| {
             Ok(attachments::attach(local, host, &args.name, args.read_only, options).await?)
@@ -140,7 +140,7 @@ fn attach(context: &Context, args: &AttachArgs) -> Result<Attachment> {
         DriverArg::Ublk => Driver::Ublk,
         DriverArg::Nbd => Driver::Nbd,
     });
-    let new = NewAttachment { volume: &args.name, read_only: args.read_only, shared: args.shared, driver, options };
+    let new = NewAttachment { volume: &args.name, read_only: args.read_only, driver, options };
     let plan = context.with_local(async |local| commands::plan(local, &host(context)?, &new).await)?;
     commands::attach(plan, context.command()?).map_err(|error| match error.downcast() {
         Ok(Failure { reason, code }) => Ended { reason, code }.into(),
@@ -184,8 +184,8 @@ fn detach(context: &Context, args: &DetachArgs) -> Result<()> {
 /// Deletes the claims that the attachments of this host have left, and names what a local detach does not release.
 async fn release(local: &Local, host: &Host, name: &str) -> Result<()> {
     let kept = release_claims(host, &Handle::attach(&local.client, &local.cluster)).await?;
-    let own = &host.identity.name;
-    if kept.iter().any(|claim| !claim.endpoints.is_empty() && claim.host == *own && claim.names.contains(name)) {
+    let mut left = kept.iter().filter(|claim| !claim.endpoints.is_empty() && claim.host_id == host.identity.id);
+    if let Some(own) = left.find(|claim| claim.names.contains(name)).map(|claim| &claim.host) {
         eprintln!("note: {name} has a guest of `nbd serve` or `vhost serve` here; if that is gone, add `--host {own}`");
     }
     Ok(())

@@ -8,6 +8,7 @@ use cairn_env::Buf;
 use cairn_vfs::convert::mode_without_privileges;
 use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::interrupts::Caller;
+use cairn_vfs::ops::allocate::Allocation;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, SetAttr};
@@ -106,7 +107,8 @@ pub(super) async fn allocate(call: &mut Compound<'_>, is_hole: bool) -> Outcome 
     let files = &call.server.files;
     let mode = if is_hole { libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE } else { 0 };
     let opened = session.open(file.inode, libc::O_WRONLY).await?;
-    completion(|done| files.fallocate(opened.handle, offset, length, mode, done)).await?;
+    let request = Allocation { offset, len: length, mode };
+    completion(|done| files.fallocate(opened.handle, request, Caller::Thread(0), done)).await?;
     // No COMMIT follows, and the client could not repeat it.
     Ok(completion(|done| files.fsync(opened.handle, false, done)).await?)
 }

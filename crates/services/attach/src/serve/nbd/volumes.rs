@@ -38,7 +38,7 @@ pub(super) struct Volumes<'a> {
 }
 
 fn history_of(state: &ExportState) -> History {
-    History { baseline: state.baseline, unflushed_since: state.baseline }
+    History { baseline: state.baseline, unflushed_since: state.baseline, watch: None }
 }
 
 /// Adds the claim for one name.
