@@ -57,7 +57,10 @@ impl Scenario {
             server.with_core(now, out, |core, _| core.tamper(StoreRequest::DeleteChunk { chunk: lost }));
             server.with_core(now, out, |core, _| core.tamper(create));
         });
-        self.wait("a store is tampered with", FOUND_WITHIN, |s| s.holds(node, orphan) && !s.holds(node, lost))?;
+        // A round that is still under way may find both between two looks.
+        self.wait("a store is tampered with", FOUND_WITHIN, |s| {
+            (s.holds(node, orphan) && !s.holds(node, lost)) || s.is_missed(lost, replica)
+        })?;
         self.compare_replicas(false);
         Ok(Some((node, lost, replica, orphan)))
     }
@@ -65,14 +68,19 @@ impl Scenario {
     fn expect_found(&mut self, node: NodeIndex, lost: ChunkId, replica: Replica, orphan: ChunkId) -> Verdict {
         let cs = replica.cs;
         let until = self.now() + FOUND_WITHIN;
-        let counts = |entry: &ChunkEntry| entry.chunk == lost && entry.replicas.contains(&replica);
-        if !self.run_until(until, |s| s.leader().is_some_and(|leader| !s.map_entries(leader).iter().any(counts)))? {
+        if !self.run_until(until, |s| s.is_missed(lost, replica))? {
             return Err(broken(Invariant::I8, format!("{cs} has lost its replica of {lost}, which still counts")));
         }
         if !self.run_until(until, |s| !s.holds(node, orphan))? {
             return Err(broken(Invariant::Accounting, format!("{cs} keeps an orphaned replica of {orphan}")));
         }
         Ok(())
+    }
+
+    /// True if the leader no longer counts `replica` of `chunk`.
+    fn is_missed(&mut self, chunk: ChunkId, replica: Replica) -> bool {
+        let counts = |entry: &ChunkEntry| entry.chunk == chunk && entry.replicas.contains(&replica);
+        self.leader().is_some_and(|leader| !self.map_entries(leader).iter().any(counts))
     }
 
     pub(super) fn holds(&mut self, node: NodeIndex, chunk: ChunkId) -> bool {

@@ -36,6 +36,14 @@ pub(super) struct Begun {
     cuts: u64,
 }
 
+impl Begun {
+    /// True if `reply` to this read holds a write that had not been acknowledged when the read began.
+    pub fn reads_unacknowledged(&self, reply: &BlockReply) -> bool {
+        let Kind::Read(block) = self.kind else { return false };
+        version_in(block, reply).is_some_and(|version| version > self.floors[block])
+    }
+}
+
 #[derive(Default)]
 struct Session {
     /// When its first read or write had ended.

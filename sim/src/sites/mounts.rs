@@ -110,8 +110,11 @@ impl Mount {
         let reply = match begun.op.clone() {
             BlockOp::Read { offset, len } => {
                 let pieces = completion(|done| self.core.read(handle, offset, len, done)).await?;
-                let is_past_the_end = pieces.iter().all(|piece| piece.is_empty());
-                BlockReply::Data(if is_past_the_end { vec![Buf::zeroed(len as usize)].into() } else { pieces.into() })
+                let missing = len as usize - pieces.iter().map(|piece| piece.len()).sum::<usize>();
+                let padded = BlockReply::Data(pieces.iter().cloned().chain([Buf::zeroed(missing)]).collect());
+                // A write whose mount died before it answered may end the file without its trailing zeros.
+                let may_be_short = missing == len as usize || begun.reads_unacknowledged(&padded);
+                if may_be_short { padded } else { BlockReply::Data(pieces.into()) }
             }
             BlockOp::Write { offset, data, .. } => {
                 let write = WriteArgs {
