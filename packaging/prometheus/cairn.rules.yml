@@ -484,6 +484,12 @@ groups:
         annotations:
           summary: "A metadata server has lost acknowledged writes within the last 7 days."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # log-archive-behind
+      - alert: CairnLogArchiveBehind
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="log-archive-behind"})
+        annotations:
+          summary: "The log archive lacks changes of the metadata that are over 10 seconds old."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # recovery-hold
       - alert: CairnRecoveryHold
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="recovery-hold"})

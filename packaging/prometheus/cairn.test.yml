@@ -1308,6 +1308,24 @@ tests:
             exp_annotations:
               summary: "A metadata server has lost acknowledged writes within the last 7 days."
               command: "cairn -c bad explain metadata-writes-lost"
+  - name: CairnLogArchiveBehind
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="log-archive-behind",rule="log-archive-behind",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="log-archive-behind",rule="log-archive-behind",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnLogArchiveBehind, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnLogArchiveBehind
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "log-archive-behind"}
+            exp_annotations:
+              summary: "The log archive lacks changes of the metadata that are over 10 seconds old."
+              command: "cairn -c bad explain log-archive-behind"
   - name: CairnRecoveryHold
     interval: 1m
     input_series:

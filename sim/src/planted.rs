@@ -14,8 +14,8 @@ use crate::scenario::{
 };
 use crate::sites::{
     Kind, Promise, SEEDS_ARRIVALS_FROM, SEEDS_BRIM_FROM, SEEDS_CLAIMS_FROM, SEEDS_COUNTERS_FROM, SEEDS_DISKS_FROM,
-    SEEDS_LIMITED_FROM, SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM,
-    SEEDS_SNAPSHOTS_FROM, SEEDS_STALE_GUESTS_FROM,
+    SEEDS_LIMITED_FROM, SEEDS_LOG_ARCHIVE_FROM, SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM,
+    SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM, SEEDS_STALE_GUESTS_FROM,
 };
 use crate::world::{MS, SECOND};
 use cairn_stdx::planted;
@@ -371,6 +371,13 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("expired_guest_goes_on", Invariant::Continuity, 20))),
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_of_a_forwarder_is_overlooked", Invariant::Continuity, 100))),
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_under_way_counts_as_ended", Invariant::Continuity, 100))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("archive_takes_uncommitted", Invariant::I21, 40))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("base_overwrites_newest", Invariant::I21, 100))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("ring_overruns_base", Invariant::I21, 100))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("replay_skips_gap", Invariant::I21, 100))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("lag_is_not_flagged", Invariant::I21, 40))),
+    among((SEEDS_LOG_ARCHIVE_FROM + 2, 4), exactly(bug("archive_is_sparse", Invariant::I21, 20))),
+    among((SEEDS_LOG_ARCHIVE_FROM, 4), exactly(bug("archives_are_joined", Invariant::I21, 20))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
     among((SEEDS_LIMITED_FROM, 2), exactly(bug("forwarder_trusts_limited_hosts", Invariant::I22, 4))),
     among((SEEDS_LIMITED_FROM, 2), exactly(bug("forwarder_lets_readers_write", Invariant::I22, 4))),

@@ -36,6 +36,7 @@ pub fn options() -> Options {
         redundancy: None,
         block_volumes: [VolumeId(5)].into(),
         all_block_volumes: false,
+        last_index: 0,
         sizes: Default::default(),
         records: Vec::new(),
         removed: Default::default(),

@@ -174,8 +174,14 @@ impl Task {
         };
         self.log(&format!("clones {layer} as {name}"));
         let name = Some(name);
-        let source = VolumeSource::Clone(layer);
-        let change = if self.state().has_projects { super::into_project() } else { VolumeChange::default() };
+        let has_projects = self.state().has_projects;
+        let mut source = VolumeSource::Clone(layer);
+        if layer.0.is_multiple_of(3) && !has_projects && self.cluster.encryption(ChainOf::Layer(layer)).await?.is_none()
+        {
+            let salt = std::array::from_fn(|at| layer.0.to_le_bytes()[at % 8] ^ 0x5a);
+            source = VolumeSource::EncryptedClone(layer, Encryption { key: KeyId([2; 8]), salt });
+        }
+        let change = if has_projects { super::into_project() } else { VolumeChange::default() };
         self.cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?;
         self.discover().await
     }

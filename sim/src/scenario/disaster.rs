@@ -139,6 +139,7 @@ impl Scenario {
             redundancy: None,
             block_volumes: Default::default(),
             all_block_volumes: true,
+            last_index: 0,
             sizes: Default::default(),
             removed: Default::default(),
             records: Vec::new(),

@@ -8,6 +8,7 @@ mod faults;
 mod ledger;
 mod limited;
 mod log;
+mod log_archive;
 mod machine;
 mod migration;
 mod mirror_sizes;
@@ -63,6 +64,8 @@ pub const SEEDS_SNAPSHOTS_FROM: u64 = SEEDS_BRIM_FROM + (1 << 53);
 pub const SEEDS_NFS_FROM: u64 = SEEDS_SNAPSHOTS_FROM + (1 << 52);
 /// From here on, the metadata is recovered from a backup that is older than snapshots, packs and merges.
 pub const SEEDS_RECOVERY_FROM: u64 = SEEDS_NFS_FROM + (1 << 51);
+/// From here on, agents keep the log archive. Of four seeds, the second changes secrets and the third fills the disk.
+pub const SEEDS_LOG_ARCHIVE_FROM: u64 = SEEDS_RECOVERY_FROM + (1 << 49);
 /// From here on, a mirrored volume is shrunk and grown, and one side is recovered.
 pub const SEEDS_MIRROR_SIZES_FROM: u64 = SEEDS_RECOVERY_FROM + (1 << 50);
 /// From here on, a guest with a write cache migrates between two hosts. Every eighth seed has no faults.
@@ -184,6 +187,8 @@ struct Sites {
     clients: Rc<RefCell<Vec<Site>>>,
     /// The process that has last begun or ended an operation.
     last_user: Option<usize>,
+    /// The states of the first metadata server, in the scene that needs them.
+    history: Option<log_archive::History>,
 }
 
 type Verdict<T = ()> = Result<T, Box<Broken>>;
@@ -217,8 +222,11 @@ impl Sites {
             Kind::SmallFiles => (1, Invariant::Files),
             Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
         };
-        let is_brim = (SEEDS_BRIM_FROM..SEEDS_SNAPSHOTS_FROM).contains(&seed);
-        let disk_size = if is_brim { small_files::brim::DISK_SIZE } else { servers::CS_DISK };
+        let disk_size = match seed {
+            SEEDS_BRIM_FROM..SEEDS_SNAPSHOTS_FROM => small_files::brim::DISK_SIZE,
+            SEEDS_LOG_ARCHIVE_FROM..SEEDS_MIRROR_SIZES_FROM => log_archive::DISK_SIZE,
+            _ => servers::CS_DISK,
+        };
         let servers =
             (0..count).map(|index| Servers::new(&mut world, index, disk_size, Rng::new(rng.next_u64()))).collect();
         let shared = Rc::new(Shared {
@@ -240,7 +248,20 @@ impl Sites {
         let clients = Rc::default();
         let has_arrivals = kind == Kind::Move || seed >= SEEDS_ARRIVALS_FROM;
         let node_count = if has_arrivals { machine::NODES_WITH_ARRIVALS } else { machine::NODES };
-        Self { world, kind, node_count, rng, shared, servers, processes, repairs, log, clients, last_user: None }
+        Self {
+            world,
+            kind,
+            node_count,
+            rng,
+            shared,
+            servers,
+            processes,
+            repairs,
+            log,
+            clients,
+            last_user: None,
+            history: None,
+        }
     }
 
     fn add<F: Future<Output = ()> + 'static>(
@@ -298,6 +319,11 @@ impl Sites {
         self.processes.iter().for_each(|process| process.machine.set_time(next));
         self.shared.time.set(next);
         world.step();
+        if let Some(history) = &mut self.history {
+            let [mds, _] = self.servers[0].nodes;
+            world.inspect(mds, |core: &mut cairn_mds::MdsCore| history.observe(next, core));
+            self.servers[0].save_archive_needs(world);
+        }
         world.fatal.retain(|(node, _)| self.servers.iter().any(|servers| servers.nodes.contains(node)));
         if let Some((node, why)) = world.fatal.pop() {
             self.shared.ledger.fail_as(Invariant::Assertion, format!("{node:?} has given up: {why}"));
@@ -569,6 +595,9 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
     }
     if seed >= SEEDS_MIRROR_SIZES_FROM {
         return Sites::play(seed, Kind::Mirror, options, Sites::run_mirror_sizes).0;
+    }
+    if seed >= SEEDS_LOG_ARCHIVE_FROM {
+        return Sites::play(seed, Kind::Reopen, options, |sites| sites.run_log_archive(seed, !options.faultless)).0;
     }
     if seed >= SEEDS_RECOVERY_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, Sites::run_recovery).0;

@@ -4,6 +4,7 @@ use crate::scenario::cluster::format_disk;
 use crate::world::{NodeIndex, World};
 use cairn_client::{ClientConfig, OnNoSpace};
 use cairn_consensus::{Consensus, Initial, Member};
+use cairn_cs::scan::{Held, OnContent};
 use cairn_cs::{CsConfig, CsCore};
 use cairn_env::DiskRequest;
 use cairn_env_real::trust::Trust;
@@ -25,6 +26,12 @@ const MDS_LOG: u64 = 1 << 20;
 pub(super) struct Servers {
     /// The metadata server and the chunk server.
     pub nodes: [NodeIndex; 2],
+    /// When one of them last started, in true time.
+    pub started_at: u64,
+    /// The highest log index that the next recovery is told of.
+    pub last_index: u64,
+    /// The file of the chunk server's shell.
+    archive_needs: u64,
     mds: MdsConfig,
     base: MemBase,
     cs: CsConfig,
@@ -84,7 +91,18 @@ impl Servers {
         let mut key = [0; 32];
         rng.split(0).fill(&mut key);
         let trust = Trust::of(&ClusterKey::from_bytes(key)).expect("it has no files");
-        let mut servers = Self { nodes, mds, base: MemBase::default(), cs, disk_size, rng, trust };
+        let mut servers = Self {
+            nodes,
+            started_at: 0,
+            last_index: 0,
+            archive_needs: 0,
+            mds,
+            base: MemBase::default(),
+            cs,
+            disk_size,
+            rng,
+            trust,
+        };
         servers.start(world);
         servers
     }
@@ -92,6 +110,7 @@ impl Servers {
     /// Starts the servers that do not run.
     pub fn start(&mut self, world: &mut World) {
         let [mds, cs] = self.nodes;
+        self.started_at = world.now();
         if world.nodes[mds.0].process.is_none() {
             let core = MdsCore::new(self.mds.clone(), self.base.reopen(), Rng::new(self.rng.next_u64()));
             world.start(mds, Box::new(core));
@@ -122,6 +141,7 @@ impl Servers {
             sizes: Default::default(),
             removed: Default::default(),
             records,
+            last_index: self.last_index,
             wall_ns: world.local_now(self.nodes[0]).wall(),
         };
         let (mut state, report) =
@@ -145,13 +165,34 @@ impl Servers {
         Ok(report)
     }
 
-    fn scan(&self, world: &World) -> Result<(Listing, Vec<FoundHeader>, Vec<FoundRecord>), String> {
+    fn scan_store(&self, world: &World, on_content: OnContent<'_>) -> Result<(Held, Vec<FoundHeader>), String> {
         let mut disk = world.nodes[self.nodes[1].0].disks[0].clone();
         let run = |request: DiskRequest| {
             let io = request.io;
             disk.submit(request);
             disk.complete(io).expect("a request of a disk at rest ends at once")
         };
+        cairn_cs::scan::scan_store(self.store(), run, Some(on_content)).map_err(|error| error.to_string())
+    }
+
+    pub fn is_running(&self, world: &World) -> bool {
+        self.nodes.iter().all(|node| world.nodes[node.0].process.is_some())
+    }
+
+    /// Writes down what the chunk server was told of the archive, as its shell does.
+    pub fn save_archive_needs(&mut self, world: &mut World) {
+        let told = world.inspect(self.nodes[1], |core: &mut CsCore| core.archive_needs());
+        self.archive_needs = self.archive_needs.max(told.unwrap_or(0));
+    }
+
+    /// The frames that a scan would find now, and the index that the archive is known to need.
+    pub fn scan_archive(&self, world: &World) -> Result<(Vec<Vec<u8>>, u64), String> {
+        let mut frames = Vec::new();
+        self.scan_store(world, &mut |volume, bytes| frames.extend(cairn_archive::frames_in(volume, bytes)))?;
+        Ok((frames, self.archive_needs))
+    }
+
+    fn scan(&self, world: &World) -> Result<(Listing, Vec<FoundHeader>, Vec<FoundRecord>), String> {
         let mut records = Vec::new();
         let mut on_pack = |pack, bytes: &[u8]| {
             for (file, pointer) in cairn_layers::packs::record::decode_all(bytes, pack) {
@@ -163,8 +204,7 @@ impl Servers {
                 });
             }
         };
-        let (held, headers) =
-            cairn_cs::scan::scan_store(self.store(), run, Some(&mut on_pack)).map_err(|error| error.to_string())?;
+        let (held, headers) = self.scan_store(world, &mut on_pack)?;
         let listing = Listing {
             cluster: self.cs.cluster,
             cs: self.cs.cs,

@@ -217,6 +217,14 @@ fn recoveries_falsify_no_file_and_mirrors_stay_equal_in_size() {
     }
 }
 
+/// Four consecutive seeds include a change of the password and a full disk.
+#[test]
+fn the_log_archive_gives_the_metadata_back_at_any_moment() {
+    let first = (sites::SEEDS_LOG_ARCHIVE_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(4, 100);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
 #[test]
 fn a_guest_that_migrates_or_reconnects_never_gets_old_data_or_another_disk() {
     for scene in [sites::SEEDS_MIGRATION_FROM, sites::SEEDS_STALE_GUESTS_FROM, sites::SEEDS_CLAIMS_FROM] {

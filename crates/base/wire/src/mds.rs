@@ -8,6 +8,7 @@ use cairn_types::{ClientId, CsId, Duration, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
+pub mod archive;
 pub mod arrivals;
 pub mod ask;
 pub mod catalog;
@@ -20,6 +21,7 @@ mod error;
 pub mod facts;
 pub mod file_layers;
 pub mod jobs;
+pub mod key_rule;
 pub mod layers;
 pub mod locality;
 pub mod network;

@@ -12,7 +12,7 @@ use crate::splits::read_layout;
 use crate::{index, lock, random_u64};
 use cairn_env_real::clock::monotonic;
 use cairn_export::Cluster;
-pub(crate) use cairn_records::s3::{BUCKETS, GATEWAYS, LAYOUT, VOLUME_PREFIX};
+pub(crate) use cairn_records::s3::{BUCKETS, GATEWAYS, GENERATION, LAYOUT, VOLUME_PREFIX};
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
@@ -35,7 +35,6 @@ pub(crate) const KEYS: &str = "s3/keys/";
 const USAGE: &str = "s3/usage/";
 /// The key of the [`GatewaySettings`].
 pub const SETTINGS: &str = "s3/settings";
-const GENERATION: &str = "s3/generation";
 const ATTEMPTS_MAX: usize = 64;
 /// No stored name is longer.
 const NAME_MAX: usize = 256;
@@ -325,6 +324,18 @@ impl View {
         }
         let all: Vec<T> = self.store.list(prefix).await?.into_iter().map(|it| it.value).collect();
         Ok(self.remember(prefix.to_owned(), all))
+    }
+
+    /// What `read` gives, which is asked once for each generation. `key` must be no key of a record.
+    pub(crate) async fn derived<T: Send + Sync + 'static>(
+        &self,
+        key: String,
+        read: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Arc<T>, Error> {
+        match self.cached(&key) {
+            Some(known) => Ok(known),
+            None => Ok(self.remember(key, read.await?)),
+        }
     }
 
     pub async fn settings(&self) -> Result<&GatewaySettings, Error> {

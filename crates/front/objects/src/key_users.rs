@@ -6,13 +6,13 @@ use crate::encryption::{Envelope, KeySource};
 use crate::listing::{After, Entry, Kind, Listing};
 use crate::model::Which;
 use crate::{Error, Objects};
+use cairn_admin::key_rule::{self, Owner};
 use cairn_admin::keys::{EncryptionKey, WrappedKey, are_buckets_known, buckets_of};
-use cairn_admin::plans::{self, Terms};
 use cairn_export::keys::{KeyReference, S3_KEY, root_key};
 use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
-use cairn_service::Batch;
-use cairn_wire::mds::ask;
+use cairn_service::{Batch, Local};
 use cairn_wire::mds::encryption::KeyId;
+use std::sync::Arc;
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -37,21 +37,48 @@ fn defaults_to(bucket: &Bucket, name: &str, id: &str) -> bool {
 }
 
 impl Catalog {
-    /// The keys to which a plan holds this bucket, the default first. None leaves the choice free.
-    pub async fn project_keys(&self, bucket: &Bucket) -> Result<Vec<KeyId>, cairn_service::Error> {
-        let owner = self.view().user(&bucket.owner).await?;
-        let Some(name) = owner.and_then(|user| user.project.clone()) else { return Ok(Vec::new()) };
-        let terms = self.handle().store().get::<Terms>(&plans::terms_key(&name)).await?;
-        if terms.is_none_or(|terms| terms.value.own_settings) {
-            return Ok(Vec::new());
-        }
-        Ok(self.handle().ask(ask::projects::Describe { name }).await?.0.keys)
+    async fn owner_of(&self, bucket: &Bucket) -> Result<Option<Arc<Owner>>, cairn_service::Error> {
+        let view = self.view();
+        let Some(project) = view.user(&bucket.owner).await?.and_then(|user| user.project.clone()) else {
+            return Ok(None);
+        };
+        let key = format!("owner {project}");
+        let read = async move |local: Local| {
+            key_rule::owner(&local.cluster, &project).await.map_err(cairn_admin::Error::into_service)
+        };
+        view.derived(key, self.handle().run(read)).await.map(Some)
+    }
+
+    /// The key that the objects of this bucket get from its owner's project, unless they choose another of its keys.
+    pub async fn project_key(&self, bucket: &Bucket) -> Result<Option<KeyId>, cairn_service::Error> {
+        Ok(self.owner_of(bucket).await?.and_then(|owner| owner.default_key()))
+    }
+
+    /// Why a new object in this bucket cannot have `source`. A key that the client keeps is its owner's too.
+    pub async fn key_refusal(
+        &self,
+        bucket: &Bucket,
+        source: Option<&KeySource>,
+    ) -> Result<Option<String>, cairn_service::Error> {
+        let owner = self.owner_of(bucket).await?;
+        let key = match source {
+            Some(KeySource::Customer) => return Ok(None),
+            Some(KeySource::Named(key, _)) => *key,
+            Some(KeySource::Store) | None => return Ok(key_rule::check(owner.as_deref(), None, None).err()),
+        };
+        let read = async move |local: Local| {
+            key_rule::customer_of(&local.cluster, key).await.map_err(cairn_admin::Error::into_service)
+        };
+        let customer = self.view().derived(format!("customer {key}"), self.handle().run(read)).await?;
+        // The name of another customer is not the client's business.
+        let refusal = key_rule::check(owner.as_deref(), Some(key), customer.as_deref()).err();
+        Ok(refusal.map(|_| "the bucket's owner may not use this key".to_owned()))
     }
 
     /// A new bucket in a project with a plan has the project's first key as its default encryption.
     pub(crate) async fn with_project_key(&self, mut bucket: Bucket) -> Result<Bucket, cairn_service::Error> {
         self.refresh().await?;
-        if let Some(key) = self.project_keys(&bucket).await?.first() {
+        if let Some(key) = self.project_key(&bucket).await? {
             let document = format!(
                 "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
                  <KMSMasterKeyID>{key}</KMSMasterKeyID><SSEAlgorithm>aws:kms</SSEAlgorithm>\

@@ -29,6 +29,11 @@ pub const SHARE: &[u8] = b"#share";
 /// Where the removal of the keys that a split has moved goes on.
 pub const PRUNED: &[u8] = b"#pruned";
 
+/// The key of the id of the index volume of a shard that was split from this one.
+pub fn child(shard: u16) -> Vec<u8> {
+    [&b"#child"[..], &shard.to_be_bytes()].concat()
+}
+
 /// A table and a number: a bucket in most tables.
 pub fn numbered(table: u8, number: u64) -> Vec<u8> {
     [&[table][..], &number.to_be_bytes()].concat()

@@ -77,6 +77,7 @@ impl Catalog {
             }
             let mut splits = Splits::of(&layout);
             splits.indexes.push(index);
+            splits.wanted = splits.wanted.max(child.shard + 1);
             Ok((Some(Batch::new().put(SPLITS, &splits)), ()))
         };
         self.change(plan).await

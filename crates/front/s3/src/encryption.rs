@@ -64,25 +64,53 @@ async fn source_of(catalog: &Catalog, bucket: &Bucket, algorithm: &str, key_id: 
     }
 }
 
-/// Refuses any other key than those of the bucket's project, and also no key.
+/// Refuses a key that the owner of the bucket may not use, and no key where it must use one.
 pub async fn check_plan(catalog: &Catalog, bucket: &Bucket, source: Option<&KeySource>) -> Result<()> {
-    let keys = catalog.project_keys(bucket).await?;
-    if keys.is_empty() || matches!(source, Some(KeySource::Named(id, _)) if keys.contains(id)) {
-        return Ok(());
-    }
-    Err(fail!(AccessDenied, "the buckets of this project are encrypted with one of its keys"))
+    catalog.key_refusal(bucket, source).await?.map_or(Ok(()), |why| Err(fail!(AccessDenied, "{why}")))
+}
+
+/// The default key of the project of the bucket's owner.
+async fn project_source(catalog: &Catalog, bucket: &Bucket) -> Result<Option<KeySource>> {
+    let Some(key) = catalog.project_key(bucket).await? else { return Ok(None) };
+    source_of(catalog, bucket, "aws:kms", Some(&key.to_string())).await.map(Some)
 }
 
 /// The key that a request asks for. In a project with keys, one that names none gets the first.
 async fn requested(catalog: &Catalog, bucket: &Bucket, algorithm: &str, key_id: Option<&str>) -> Result<KeySource> {
     if matches!((algorithm, key_id), ("AES256" | "aws:kms", None))
-        && let Some(key) = catalog.project_keys(bucket).await?.first()
+        && let Some(source) = project_source(catalog, bucket).await?
     {
-        return source_of(catalog, bucket, "aws:kms", Some(&key.to_string())).await;
+        return Ok(source);
     }
     let source = source_of(catalog, bucket, algorithm, key_id).await?;
     check_plan(catalog, bucket, Some(&source)).await?;
     Ok(source)
+}
+
+/// The key of a request that asks for none. The bucket may be older than its project's key, or have had another owner.
+async fn unrequested(
+    catalog: &Catalog,
+    bucket: &Bucket,
+    default: Option<&ServerSideEncryptionConfiguration>,
+) -> Result<Option<KeySource>> {
+    let admitted = async {
+        let source = match default {
+            Some(default) => Some(default_source(catalog, bucket, default).await?),
+            None => None,
+        };
+        check_plan(catalog, bucket, source.as_ref()).await.map(|()| source)
+    };
+    match admitted.await {
+        Err(refusal) => project_source(catalog, bucket).await?.map(Some).ok_or(refusal),
+        admitted => admitted,
+    }
+}
+
+/// The cipher of a new part. Its upload may have begun before the bucket got its owner or that its key.
+pub async fn open_for_part(call: &mut Call, bucket: &Bucket, upload: &Object) -> Result<Option<Cipher>> {
+    let source = Envelope::of(&upload.attributes)?.map(|envelope| envelope.source);
+    check_plan(call.objects.catalog(), bucket, source.as_ref()).await?;
+    open(call, upload).await
 }
 
 /// The key that the default encryption of a bucket names.
@@ -136,8 +164,10 @@ pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attribute
     let source = match (customer.is_some(), call.header(ALGORITHM), call.header(KEY_ID), &default) {
         (true, None, None, _) => KeySource::Customer,
         (true, ..) => return Err(fail!(InvalidArgument, "a customer key cannot be combined with {ALGORITHM}")),
-        (false, None, None, None) => return Ok(None),
-        (false, None, None, Some(default)) => default_source(call.objects.catalog(), bucket, default).await?,
+        (false, None, None, default) => match unrequested(call.objects.catalog(), bucket, default.as_ref()).await? {
+            Some(source) => source,
+            None => return Ok(None),
+        },
         (false, algorithm, key_id, _) => {
             requested(call.objects.catalog(), bucket, algorithm.unwrap_or_default(), key_id).await?
         }

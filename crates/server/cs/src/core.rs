@@ -146,6 +146,7 @@ pub struct CsCore {
     upkeep: Upkeep,
     checks: Checks,
     opened: Option<StartReport>,
+    archive_needs: u64,
     /// The checkpoint of a planned stop is written.
     stop_ready: bool,
     /// When the timer fires that the shell was last asked for.
@@ -174,6 +175,7 @@ impl CsCore {
             pass_relay: PassRelay::default(),
             checks: Checks::default(),
             opened: None,
+            archive_needs: 0,
             stop_ready: false,
             armed: None,
             config,

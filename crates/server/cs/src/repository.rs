@@ -4,6 +4,7 @@
 //! DIR/mds.list  addresses of all metadata servers as they told them last, one a line, replaced as a whole
 //! DIR/disks.list  numbers of the disks of all chunk servers that had theirs replaced, as the metadata servers told
 //!                 them last: `SERVER NUMBER` lines, replaced as a whole; read when all metadata are lost
+//! DIR/archive.needs  the highest log index that the log archive was overdue to have; read when all metadata are lost
 //! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `cs create`
 //! DIR/options.json  how it is to run, for whoever runs it
 //! DIR/settings.conf  its memory and scrub period, if an operator has set them
@@ -38,6 +39,7 @@ const MDS_LIST_MAX: usize = 64;
 /// The file with the numbers of replaced disks.
 const DISKS_LIST: &str = "disks.list";
 const DISKS_BYTES_MAX: u64 = 4 << 20;
+const ARCHIVE_NEEDS: &str = "archive.needs";
 /// How the server is to run: [`MakeCs::options`].
 pub const OPTIONS_FILE: &str = "options.json";
 const TIER_MAX: u8 = 3;
@@ -352,6 +354,23 @@ impl Repository {
         let text: String = disks.iter().map(|(cs, disk)| format!("{} {disk}\n", cs.0)).collect();
         let path = self.dir.join(DISKS_LIST);
         cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(system("write", &path))
+    }
+
+    /// The index that [`Repository::set_archive_needs`] has saved, or zero.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn archive_needs(&self) -> Result<u64, RepositoryError> {
+        Ok(self.read_list(ARCHIVE_NEEDS, CONF_BYTES_MAX)?.trim().parse().unwrap_or(0))
+    }
+
+    /// Saves durably that the log archive is behind until it has the entry `index`.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn set_archive_needs(&mut self, index: u64) -> Result<(), RepositoryError> {
+        let path = self.dir.join(ARCHIVE_NEEDS);
+        cairn_env_real::replace_file(&path, format!("{index}\n").as_bytes(), 0o644).map_err(system("write", &path))
     }
 
     /// Saves the addresses of all metadata servers, durably.

@@ -6,8 +6,9 @@ use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::{FoundCopy, FoundHeader, FoundStart, is_header_chunk};
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
+use cairn_wire::mds::archive::is_archive;
 use cairn_wire::mds::small_files::is_pack;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +17,8 @@ const PACKS_READ_MAX: usize = 256;
 /// A pack of 32 MiB with this many blocks has no space for the largest record.
 const FULL_PACK_BLOCKS: u32 = 8176;
 
-/// Takes the id and the bytes of a pack.
-pub type OnPack<'a> = &'a mut dyn FnMut(VolumeId, &[u8]);
+/// Takes the id and the bytes of a pack, or of a chunk of a log archive.
+pub type OnContent<'a> = &'a mut dyn FnMut(VolumeId, &[u8]);
 
 /// Why a store cannot be listed.
 #[derive(Debug, thiserror::Error)]
@@ -70,31 +71,37 @@ pub fn scan_with_layers(
     scan_store(Store::new(size, options), run, None)
 }
 
-/// Scans a store that has not been started. `on_pack` gets the bytes of the packs that small files may have moved to
-/// lately: the newest, and the newest of those that are not full.
+/// Scans a store that has not been started. `on_content` gets the bytes of the packs that small files may have moved to
+/// lately: the newest, and the newest of those that are not full. It also gets the replicas of log archives.
 ///
 /// # Errors
 /// As [`scan`].
 pub fn scan_store(
     store: Store,
     mut run: impl FnMut(DiskRequest) -> DiskDone,
-    on_pack: Option<OnPack<'_>>,
+    on_content: Option<OnContent<'_>>,
 ) -> Result<(Held, Vec<FoundHeader>), ScanError> {
-    list_contents(Stopped::new(store, &mut run), on_pack)
+    list_contents(Stopped::new(store, &mut run), on_content)
 }
 
-fn list_contents(mut stopped: Stopped<'_>, on_pack: Option<OnPack<'_>>) -> Result<(Held, Vec<FoundHeader>), ScanError> {
+fn list_contents(
+    mut stopped: Stopped<'_>,
+    on_content: Option<OnContent<'_>>,
+) -> Result<(Held, Vec<FoundHeader>), ScanError> {
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
     let lineage = Lineage::decode(&stopped.store.label());
     let epochs = stopped.epochs();
     let headers = copies.iter().filter_map(|copy| stopped.header(copy)).collect();
-    if let Some(on_pack) = on_pack {
+    if let Some(on_content) = on_content {
         let packs = || copies.iter().rev().filter(|copy| is_pack(copy.volume) && copy.index == 0 && copy.whole);
         let open = packs().skip(PACKS_READ_MAX).filter(|copy| copy.mapped_blocks < FULL_PACK_BLOCKS);
         for copy in packs().take(PACKS_READ_MAX).chain(open.take(PACKS_READ_MAX)) {
-            on_pack(copy.volume, &stopped.content(copy));
+            on_content(copy.volume, &stopped.content(copy));
+        }
+        for copy in copies.iter().filter(|copy| is_archive(copy.volume) && copy.mapped_blocks > 0) {
+            on_content(copy.volume, &stopped.readable_content(copy));
         }
     }
     let held = Held {
@@ -249,6 +256,25 @@ impl<'a> Stopped<'a> {
                 StoreRequest::Read { chunk: copy.chunk, first_block, block_count: (end - first_block).min(256) };
             let Ok(StoreReply::Data(read)) = self.ask(request) else { break };
             read.data.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        }
+        bytes
+    }
+
+    /// The bytes of a replica, with zeros for the blocks that cannot be read.
+    fn readable_content(&mut self, copy: &FoundCopy) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let end = self.end_block(copy.chunk).unwrap_or(copy.block_count);
+        let mut step = 256;
+        while let first_block = (bytes.len() / BLOCK_SIZE) as u32
+            && first_block < end
+        {
+            let request =
+                StoreRequest::Read { chunk: copy.chunk, first_block, block_count: (end - first_block).min(step) };
+            match self.ask(request) {
+                Ok(StoreReply::Data(read)) => read.data.iter().for_each(|piece| bytes.extend_from_slice(piece)),
+                _ if step > 1 => step = 1,
+                _ => bytes.resize(bytes.len() + BLOCK_SIZE, 0),
+            }
         }
         bytes
     }

@@ -309,6 +309,7 @@ fn save_cluster_state(reactor: &Reactor<CsServer>, repository: Repository) {
     let mut servers = reactor.peek(|core| core.mds_servers().to_vec());
     // What cannot be read is written again.
     let mut disks = repository.disks().unwrap_or_default();
+    let mut archive_needs = repository.archive_needs().unwrap_or_default();
     let mut id = repository.identity().cs;
     let repository = Arc::new(Mutex::new(repository));
     let mut background = InBackground::default();
@@ -334,6 +335,11 @@ fn save_cluster_state(reactor: &Reactor<CsServer>, repository: Repository) {
         if let Some(told) = reactor.peek(told) {
             disks.clone_from(&told);
             save("the numbers of replaced disks", Box::new(move |kept| kept.set_disks(&told)));
+        }
+        let needed = reactor.peek(|core| core.archive_needs());
+        if needed > archive_needs {
+            archive_needs = needed;
+            save("the lag of the log archive", Box::new(move |kept| kept.set_archive_needs(needed)));
         }
         let Some(cs) = reactor.peek(|core| core.id()).filter(|cs| id != Some(*cs)) else { return };
         id = Some(cs);

@@ -3,6 +3,7 @@
 use crate::accusations::Accusations;
 use crate::admission::Admission;
 use crate::applying::Applying;
+use crate::archive::{self, ArchiveSource};
 use crate::backup::Backups;
 use crate::base::{Base, BaseError, store};
 use crate::calls::{Calls, send_answer};
@@ -105,6 +106,7 @@ pub struct MdsCore {
     pub(crate) relays: Relays,
     pub(crate) clocks: Clocks,
     pub(crate) feed: Feed,
+    pub(crate) archive: ArchiveSource,
     pub(crate) directory_leases: DirectoryLeases,
     pub(crate) reports: Reports,
     pub(crate) pace: Pace,
@@ -157,6 +159,7 @@ impl MdsCore {
             relays: Relays::default(),
             clocks: Clocks::default(),
             feed: Feed::starting_at(applied),
+            archive: ArchiveSource::starting_at(applied),
             directory_leases: DirectoryLeases::default(),
             reports: Reports::default(),
             pace: Pace::default(),
@@ -286,6 +289,7 @@ impl MdsCore {
         }
         self.answer_reads(now, effects);
         self.feed.wake(&self.meta, now.mono, self.applied, effects);
+        self.archive.wake(&self.meta, now.mono, effects);
         self.out = out;
     }
 
@@ -393,6 +397,8 @@ impl MdsCore {
             CommittedKind::Noop | CommittedKind::Change { .. } => None,
         };
         self.applied = committed.index;
+        let is_lasting = command.as_ref().is_some_and(|(_, command)| command.is_lasting());
+        let mut archived = Vec::new();
         match committed.kind {
             CommittedKind::Noop => {}
             CommittedKind::Change { change, members } => {
@@ -409,6 +415,7 @@ impl MdsCore {
                     self.work.log_bytes += bytes.len() as u64;
                 }
                 let (level, command) = command.expect("decoded above");
+                archived = self.meta.archived_form(&command).map_or(bytes, |other| other.encode_at(level));
                 let moves = matches!(command, Command::MdsMoved { .. });
                 let dead = reported_dead(&command);
                 let caller = contests::caller(&command);
@@ -439,6 +446,7 @@ impl MdsCore {
                 if let Some(token) = committed.token {
                     if let Ok(MdsReply::Orders(orders)) = &mut applied.reply {
                         orders.push(CsOrder::Level(self.meta.level()));
+                        orders.extend(self.archive.order(&self.meta, now.mono));
                     }
                     if let (Err(MdsError::Held { volume, holder, .. }), Some(caller)) = (&applied.reply, caller) {
                         self.contests.note_refusal(*holder, (caller, *volume), now.mono);
@@ -456,6 +464,14 @@ impl MdsCore {
                 }
             }
         }
+        self.archive.record(archive::Entry {
+            index: committed.index,
+            term: committed.term,
+            digest: self.meta.state_hash(),
+            bytes: archived,
+            is_lasting,
+            applied_at: now.mono,
+        });
     }
 
     /// Stops applying entries, because this release cannot read the state.
@@ -670,6 +686,7 @@ impl Process for MdsCore {
         self.free_space.check();
         self.probes.check();
         self.feed.check(self.applied);
+        self.archive.check(self.applied);
         self.admission.check();
         self.ticks.check();
         self.directory_leases.check();

@@ -1,6 +1,7 @@
 //! What happens to a call: decoded, answered at once, proposed, or kept until its read index is applied.
 
 use crate::accusations::Accusation;
+use crate::archive;
 use crate::base::store;
 use crate::calls::{Removal, ReplyTo, send_answer};
 use crate::context::context;
@@ -12,6 +13,7 @@ use cairn_consensus::ProposeError;
 use cairn_meta::{Answer, Command};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, MdsId, NodeId, Timestamp};
+use cairn_wire::mds::archive::{ArchiveReply, ArchiveRequest};
 use cairn_wire::mds::clocks::ClockRequest;
 use cairn_wire::mds::parameters::CAPACITY_QUOTA;
 use cairn_wire::mds::projects::ProjectRequest;
@@ -131,6 +133,7 @@ impl MdsCore {
             MdsRequest::MdsStatus => send_answer(reply_to, &Ok(self.own_status()), effects),
             &MdsRequest::Probe { addr } => self.probes.probe(&mut self.group, now, reply_to, addr, effects),
             &MdsRequest::StatePage { token, page } => {
+                self.archive.note_state_read();
                 let answer = self.backups.state_page(&context!(self), now, token, page);
                 send_answer(reply_to, &answer, effects);
             }
@@ -144,6 +147,7 @@ impl MdsCore {
             | MdsRequest::Project(ProjectRequest::Enforced { .. } | ProjectRequest::Lagging { .. })
             | MdsRequest::SessionContest { .. }
             | MdsRequest::Clock(ClockRequest::Status | ClockRequest::Tell)
+            | MdsRequest::Archive(ArchiveRequest::Status | ArchiveRequest::Entries { .. })
             | MdsRequest::CsDurable { .. } => self.leader_call(now, reply_to, call, effects),
             MdsRequest::SessionRenew if !self.leading => {
                 send_answer(reply_to, &Err(context!(self).not_leader()), effects)
@@ -203,6 +207,13 @@ impl MdsCore {
                 Err(MdsError::Unavailable("the new leader is catching up".to_owned()))
             }
             MdsRequest::Project(ProjectRequest::Lagging { key }) => Ok(self.enforcement.lagging(&self.meta, key)),
+            MdsRequest::Archive(ArchiveRequest::Entries { archive, after, written, roster_revision }) => {
+                let poll = archive::Poll { reply_to, after, roster_revision, asked_at: now.mono };
+                return self.archive.poll(&self.meta, archive, written, poll, effects);
+            }
+            MdsRequest::Archive(_) => {
+                Ok(MdsReply::Archive(ArchiveReply::Status(self.archive.status(&self.meta, now.mono))))
+            }
             MdsRequest::Replicas(_) => return self.compare(now, reply_to, call, effects),
             MdsRequest::CsDurable { cs, boot, durable } => {
                 return self.marks.queue_mark(&self.meta, reply_to, (cs, boot, durable), effects);
@@ -307,6 +318,18 @@ impl MdsCore {
             // Only a leader tracks sessions and servers, and a successful proposal shows that this is one.
             Ok(()) => {
                 self.admission.proposed(token, now.mono);
+                if planted!("archive_takes_uncommitted") {
+                    let index = self.archive.last() + 1;
+                    let (term, digest, bytes) = (self.applying.term(), 0, command.encode());
+                    self.archive.record(archive::Entry {
+                        index,
+                        term,
+                        digest,
+                        bytes,
+                        is_lasting: true,
+                        applied_at: now.mono,
+                    });
+                }
                 if let Some(accusation) = accusation {
                     self.liveness.missed_server(accusation.cs);
                     self.accusations.proposed(token, accusation);
@@ -389,6 +412,7 @@ impl MdsCore {
         let chunks_per_minute = u32::try_from(self.meta.config("mds.wd.verify_chunks")).unwrap_or(u32::MAX);
         orders.push(CsOrder::VerifyRate { chunks_per_minute });
         orders.push(CsOrder::Level(self.meta.level()));
+        orders.extend(self.archive.order(&self.meta, now.mono));
         orders.extend(self.leader_tasks.fence_orders(&self.meta, reply_to.link, *cs));
         send_answer(reply_to, &Ok(MdsReply::Orders(orders)), effects);
     }

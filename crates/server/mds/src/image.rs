@@ -405,6 +405,7 @@ impl MdsCore {
                 self.out.dropped.extend(self.applying.skip());
                 self.applied = snapshot.index;
                 self.feed.skip_to(self.applied);
+                self.archive.skip_to(self.applied);
                 self.state_lost = false;
                 effects.log.push(format!("the metadata image at index {} is installed", snapshot.index));
                 self.group.refresh(&self.meta);

@@ -283,6 +283,7 @@ impl MdsCore {
         self.contests = Contests::default();
         self.membership = Membership::default();
         self.ticks = Ticks::default();
+        self.archive.begin_to_lead();
         self.raise = Raise::default();
         self.accusations = Accusations::default();
         self.network.begin_to_lead(now.mono);

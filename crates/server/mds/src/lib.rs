@@ -22,6 +22,7 @@
 mod accusations;
 mod admission;
 mod applying;
+mod archive;
 mod backup;
 pub mod backup_file;
 pub mod base;

@@ -10,6 +10,7 @@ use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDet
 use cairn_wire::mds::compression::{COMPRESSION, Compression};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 use cairn_wire::mds::encryption::Encryption;
+use cairn_wire::mds::key_rule::{self, Owner};
 use cairn_wire::mds::layers::{ChainOf, LayerRequest};
 use cairn_wire::mds::plans::{self, Present, SELECTING, STORED, Stored, TERMS, Terms};
 use cairn_wire::mds::projects::{PROJECT_TAG, Project, Right};
@@ -118,9 +119,7 @@ impl Plan<'_> {
         if !self.is_binding()? {
             return Ok(());
         }
-        if matches!(source, VolumeSource::Empty(_)) && !self.project.keys.is_empty() {
-            return Err(self.refusal("new volumes are encrypted with one of its keys"));
-        }
+        self.admit_key(source)?;
         change.template = change.template.take().or_else(|| self.project.templates.first().cloned());
         let present = self.present(change, VolumeDetails::default())?;
         let mut chosen = change.clone();
@@ -134,6 +133,20 @@ impl Plan<'_> {
             chosen.tags.retain(|tag| !inherited.contains(tag));
         }
         plans::check(&chosen, &present).map_err(|why| self.refusal(&why))
+    }
+
+    fn admit_key(&self, source: VolumeSource) -> Verdict {
+        let encryption = match source {
+            VolumeSource::Empty(_) => None,
+            VolumeSource::Clone(layer) => {
+                let origin = query(self.meta, ask::layers::Chain(ChainOf::Layer(layer))).ok();
+                origin.and_then(|(chain, _)| Encryption::of_marker(&chain.marker?))
+            }
+            // The state machine refuses a foreign key as if it did not exist.
+            VolumeSource::Encrypted(..) | VolumeSource::EncryptedClone(..) => return Ok(()),
+        };
+        let owner = Owner { name: self.project.name.clone(), keys: self.project.keys.clone(), has_plan: true };
+        key_rule::check(Some(&owner), encryption.map(|it| it.key), None).map_err(MdsError::Refused)
     }
 
     fn admit_without_template(&self, source: VolumeSource, mut change: VolumeChange) -> Verdict {

@@ -20,6 +20,7 @@ fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => since::FORWARD_PORTS,
         audit_log::KEPT | audit_log::RETENTION => audit_log::LEVEL,
+        crate::archive::ENABLED => since::ARCHIVE,
         crate::packs::ENABLED => since::PACKS,
         crate::redundancy::probation::TERM_MAX => since::PROBATION,
         crate::redundancy::locality::ENABLED => since::LOCALITY,

@@ -20,6 +20,7 @@
 //! maintains the chunk maps, and [`recover`] rebuilds lost metadata. Timers use the *tick clock*,
 //! [`record::Globals::clock_ns`], which advances only with [`Command::Tick`].
 
+mod archive;
 mod check;
 mod clock_steps;
 mod command;

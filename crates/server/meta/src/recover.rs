@@ -45,6 +45,7 @@ use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
 };
 use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::mds::archive::is_archive;
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
 pub use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
 use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replica, ReplicaRole, Severity};
@@ -175,9 +176,12 @@ fn make(
         directory: None,
         with_data: BTreeSet::new(),
     };
+    let next_inode = recovery.meta.tx.globals.next_inode;
+    let had_volumes = recovery.meta.tx.globals.volumes > 0;
     recovery.identify(cluster)?;
     recovery.headers.retain(|_, header| crate::projects::headers::agrees_with(&recovery.meta.tx, header));
     recovery.clear_transient_state();
+    recovery.leave_archives(listings);
     recovery.mark_packs();
     recovery.read_stripes(headers);
     let servers = recovery.servers(listings)?;
@@ -187,6 +191,9 @@ fn make(
     recovery.follow_records();
     recovery.settle_sizes()?;
     recovery.finish();
+    if had_volumes {
+        recovery.report_new_volumes(next_inode);
+    }
     recovery.raise_for_compression();
     let Recovery { meta, mut report, .. } = recovery;
     report.problems.sort();
@@ -260,6 +267,7 @@ impl Recovery<'_> {
     /// Sets up the cluster's identity and its only metadata server.
     fn identify(&mut self, cluster: ClusterId) -> Result<(), RecoverError> {
         let meta = &mut self.meta;
+        self.report.as_of_ns = self.report.from_backup.then_some(meta.tx.globals.wall_ns);
         meta.tx.globals.wall_ns = self.options.wall_ns;
         let info =
             |mds| MdsInfo { mds, addr: self.options.addr, voter: true, repository: self.options.repository.clone() };
@@ -280,7 +288,7 @@ impl Recovery<'_> {
             let member = Member { info: info(mds), nonce: 0, leaving: false };
             meta.tx.globals.members = BTreeMap::from([(mds, member)]);
         }
-        meta.tx.globals.applied += INDEX_MARGIN;
+        meta.tx.globals.applied = meta.tx.globals.applied.max(self.options.last_index) + INDEX_MARGIN;
         self.report.mds = *meta.tx.globals.members.keys().next().expect("one was put in");
         self.report.index = meta.tx.globals.applied;
         Ok(())
@@ -348,6 +356,17 @@ impl Recovery<'_> {
         }
     }
 
+    /// The recovered cluster starts a new archive. The replicas of the old one stay during the hold, as orphans.
+    fn leave_archives(&mut self, listings: &[Listing]) {
+        for (_, inode) in self.inodes.iter_mut().filter(|(id, _)| is_archive(VolumeId::of_inode(**id))) {
+            inode.nlink = 0;
+        }
+        let is_found = listings.iter().flat_map(|listing| &listing.copies).any(|copy| is_archive(copy.volume));
+        if self.meta.has_had_archive() || (is_found && self.meta.level() >= crate::since::ARCHIVE) {
+            self.meta.set_archive(None);
+        }
+    }
+
     /// How many recoveries there may have been, this one included.
     fn recoveries(&self) -> u64 {
         self.version.0 / version_after(ChunkVersion(0)).0
@@ -406,6 +425,7 @@ impl Recovery<'_> {
         });
         if known.is_none() {
             self.past.note_unknown_store(cs);
+            self.report.shows_later_changes = true;
             self.forget_disk_before(cs, listing);
         }
         if let Some(disk) = listing.disk.filter(|disk| *disk > chunks::disk(&self.meta.fleet, cs)) {
@@ -457,6 +477,7 @@ impl Recovery<'_> {
             old.insert((VolumeId(keys::number(&key, 1)), keys::number(&key, 9)), decode_record(&value));
         }
         self.clear(keys::CHUNK);
+        old.retain(|(volume, _), _| !is_archive(*volume));
         let mut places: BTreeMap<Place, Claims<'_>> = old.keys().map(|place| (*place, Claims::new())).collect();
         let given = listings.iter().zip(servers).filter_map(|(listing, cs)| Some((listing, (*cs)?)));
         let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
@@ -465,7 +486,7 @@ impl Recovery<'_> {
                 let highest = epochs.entry(*volume).or_default();
                 *highest = (*highest).max(*epoch);
             }
-            for copy in &listing.copies {
+            for copy in listing.copies.iter().filter(|copy| !is_archive(copy.volume)) {
                 let claims = places.entry((copy.volume, copy.index)).or_default();
                 claims.entry(copy.chunk).or_default().push((cs, copy));
             }

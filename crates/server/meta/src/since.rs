@@ -83,3 +83,5 @@ pub const SNAPSHOT_READERS: Level = Level(7);
 pub const UNSIZED_FILES: Level = Level(7);
 /// Sealed layers can be compressed.
 pub const COMPRESSION: Level = Level(7);
+/// The log is archived on the chunk servers.
+pub const ARCHIVE: Level = cairn_wire::mds::archive::ARCHIVE_LEVEL;

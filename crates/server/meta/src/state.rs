@@ -174,6 +174,7 @@ impl Meta {
         }
         projects::table::load(&mut self.tx, &mut self.sessions);
         self.upkeep.census = Default::default();
+        self.upkeep.archive = crate::archive::load(&self.tx);
         self.topology_changes = TopologyChanges::default();
         self.topology_changes.note(self.tx.globals.topology_revision, &self.fleet.servers, &self.fleet.probation);
     }
@@ -385,6 +386,7 @@ impl Meta {
             VolumeRename { volume, name } => self.volumes().volume_rename(volume, name, now),
             SmallFile(request) => crate::packs::call(self, client, request),
             Project(request) => projects::call(self, client, request),
+            Archive(cairn_wire::mds::archive::ArchiveRequest::Create) => self.create_archive(),
             Quota(request) => directory_quotas::call(&mut self.tx, &self.sessions, request),
             DirectorySnapshot(request) => directory_snapshots::call(self, client, request),
             LeaseAcquire { volume, mode } => {
@@ -492,8 +494,8 @@ impl Meta {
             StatFs => Ok(stat::stat_fs(&self.tx, &self.fleet)),
             AttributesGet { inode } => catalog::attributes_get(&self.tx, *inode),
             VolumeGet { name } => catalog::volume_get(&self.tx, &self.sessions, name).or_else(|error| {
-                catalog::volume_by_global_id(&self.tx, &self.sessions, name)
-                    .or_else(|| locks::volume_by_alias(&self.tx, &self.sessions, name))
+                locks::volume_by_alias(&self.tx, &self.sessions, name)
+                    .or_else(|| catalog::volume_by_global_id(&self.tx, &self.sessions, name))
                     .ok_or(error)
             }),
             Layer(request) => layers::query::layer_query(&self.tx, &self.sessions, &self.fleet, request),

@@ -111,6 +111,7 @@ impl Agent {
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => never,
                 never = cairn_backup::run(local.clone(), config) => never,
                 never = cairn_backup::metadata_duty::run(&local, &backups) => never,
+                never = cairn_archive::run(&local, &*route) => never,
                 () = jobs::run(&local.cluster) => {}
                 never = duty::publish(handle.store(), "agent") => never,
             }

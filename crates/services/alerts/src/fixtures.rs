@@ -73,6 +73,7 @@ pub fn view() -> View {
         network: Default::default(),
         clocks: Default::default(),
         risks: Default::default(),
+        log_archive: Default::default(),
         figures: None,
     }
 }

@@ -180,6 +180,7 @@ impl Observer {
             network: cairn_admin::network::report(client).await?,
             clocks: cairn_admin::clocks::report(local).await?,
             risks: cairn_admin::risks::status(client).await?,
+            log_archive: cairn_admin::log_archive::status(client).await?,
             figures: None,
         })
     }

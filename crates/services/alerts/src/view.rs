@@ -54,6 +54,7 @@ pub struct View {
     pub clocks: cairn_admin::clocks::ClockReport,
     /// Risks that the counts of replicas do not show.
     pub risks: cairn_wire::mds::risks::Risks,
+    pub log_archive: cairn_admin::log_archive::LogArchive,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -1,12 +1,12 @@
 //! Writes the metadata of a running cluster at one moment to a file, for `metadata backup`, for agents and for a
 //! download.
 
-use crate::metadata::StatePages;
 use cairn_admin::{Error, Local, Result, hardening};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
 use cairn_mds::backup_file::{self, BackupHeader, BackupWriter};
 use cairn_mds::disaster::TERM_MARGIN;
+use cairn_service::StatePages;
 use cairn_types::ClusterId;
 use cairn_wire::mds::MdsError;
 use std::fs::File;

@@ -4,30 +4,16 @@
 
 use crate::format::BackupId;
 use cairn_admin::{Error, Result};
+use cairn_records::disaster::{KEY, Recovery};
 use cairn_service::{Record, Store};
 use cairn_types::Timestamp;
 use cairn_wire::envelope;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The key that `metadata recover` writes.
-pub const KEY: &str = "backup-log/recovery";
 const GRACE: Duration = Duration::from_secs(30 * 86_400);
 
-/// The last recovery of the metadata.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-struct Recovery {
-    recovered_ns: Timestamp,
-    /// When a retention first had something to delete after the hold.
-    resumed_ns: Option<Timestamp>,
-}
-
-impl Record for Recovery {}
-
-impl Recovery {
-    fn keeps(&self, backup_time: Timestamp, now: Timestamp) -> bool {
-        backup_time <= self.recovered_ns && now.saturating_since(self.resumed_ns.unwrap_or(now)) < GRACE
-    }
+fn keeps(recovery: &Recovery, backup_time: Timestamp, now: Timestamp) -> bool {
+    backup_time <= recovery.recovered_ns && now.saturating_since(recovery.resumed_ns.unwrap_or(now)) < GRACE
 }
 
 /// The value of [`KEY`] for a recovery at this time.
@@ -42,7 +28,7 @@ pub(crate) async fn spare(store: &Store, expired: &mut Vec<BackupId>, now: Times
         let resumed = Recovery { resumed_ns: Some(now), ..stored.value };
         store.update(KEY, |_| Ok::<_, Error>(Some(resumed))).await?;
     }
-    expired.retain(|backup| !stored.value.keeps(backup.time_ns, now));
+    expired.retain(|backup| !keeps(&stored.value, backup.time_ns, now));
     Ok(())
 }
 
@@ -53,10 +39,10 @@ mod tests {
     #[test]
     fn earlier_backups_stay_for_thirty_days_after_a_hold_of_any_length() {
         let held: Recovery = envelope::decode(&value(Timestamp::from_nanos(100)), 1).unwrap();
-        assert!(held.keeps(Timestamp::from_nanos(100), Timestamp::EPOCH + 9 * GRACE));
-        assert!(!held.keeps(Timestamp::from_nanos(101), Timestamp::from_nanos(200)));
+        assert!(keeps(&held, Timestamp::from_nanos(100), Timestamp::EPOCH + 9 * GRACE));
+        assert!(!keeps(&held, Timestamp::from_nanos(101), Timestamp::from_nanos(200)));
         let resumed: Recovery = serde_json::from_str(r#"{"recovered_ns":100,"resumed_ns":500}"#).unwrap();
-        assert!(resumed.keeps(Timestamp::from_nanos(100), Timestamp::from_nanos(499) + GRACE));
-        assert!(!resumed.keeps(Timestamp::from_nanos(100), Timestamp::from_nanos(500) + GRACE));
+        assert!(keeps(&resumed, Timestamp::from_nanos(100), Timestamp::from_nanos(499) + GRACE));
+        assert!(!keeps(&resumed, Timestamp::from_nanos(100), Timestamp::from_nanos(500) + GRACE));
     }
 }

@@ -34,8 +34,10 @@ impl Marks {
             marks.put(new.keys().pair, &Pair { is_switching: false, is_urgent: false, ..new });
         }
         let known = marks.read::<Tracked>(table, tracked::PREFIX);
-        for replica in known.iter().filter(|it| matches!(it.role, Role::Replica { .. })) {
-            marks.lock(replica.clone());
+        let is_filled =
+            |it: &&Tracked| matches!(it.role, Role::Replica { .. } | Role::Remote { is_arriving: true, .. });
+        for copy in known.iter().filter(is_filled) {
+            marks.lock(copy.clone());
         }
         for out in marks.read::<Outgoing>(table, OUTGOING) {
             // A volume has no record before its first failover.

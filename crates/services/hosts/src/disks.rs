@@ -16,12 +16,13 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The files in the directory of a chunk server, besides its identity and its lock.
-const SERVER_FILES: [&str; 10] = [
+const SERVER_FILES: [&str; 11] = [
     "store",
     "journal",
     "index",
     "mds.list",
     "disks.list",
+    "archive.needs",
     "options.json",
     "settings.conf",
     "pause",

@@ -54,6 +54,7 @@ pub fn metric_catalogue() -> Families {
     duties(&mut out, &[]);
     network(&mut out, None);
     clocks(&mut out, None);
+    log_archive(&mut out, None);
     attachments(&mut out, &[]);
     stopped(&mut out, None);
     health_metrics::add(&mut out, None);
@@ -91,6 +92,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, recovered::stopped(&app.store)),
         within(deadline, cairn_objects::feeds::backlogs(&app.store)),
         within(deadline, app.cache.verdict()),
+        within(deadline, app.run(async |local| cairn_admin::log_archive::status(&local.client).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -113,6 +115,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     duties(&mut out, &found.8.unwrap_or_default());
     network(&mut out, found.12);
     clocks(&mut out, found.13);
+    log_archive(&mut out, found.23);
     attachments(&mut out, &found.16.unwrap_or_default());
     stopped(&mut out, found.20.as_deref());
     health_metrics::add(&mut out, found.22.as_ref());
@@ -193,6 +196,14 @@ fn clocks(out: &mut Families, report: Option<ClockReport>) {
     let family = out.gauge("expiry_held", &[], "1 while nothing expires, because of the clocks or a recovery.");
     if let Some(report) = &report {
         family.set(Vec::new(), flag(report.hold.is_some()));
+    }
+}
+
+fn log_archive(out: &mut Families, archive: Option<cairn_admin::log_archive::LogArchive>) {
+    let help = "For how long a change of the metadata has waited for the log archive.";
+    let family = out.gauge("log_archive_lag_seconds", &[], help);
+    if let Some(archive) = archive.filter(|archive| archive.replicas > 0) {
+        family.set(Vec::new(), archive.lag_seconds as f64);
     }
 }
 

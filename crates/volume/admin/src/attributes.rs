@@ -72,6 +72,11 @@ pub async fn set(
         key_ids.push(id);
     }
     let client = &local.client;
+    if pairs.iter().any(|(key, _)| key == "encryption")
+        && client.ask(ask::GetAttr { inode: top }).await?.kind == cairn_wire::mds::InodeKind::Directory
+    {
+        crate::key_rule::admit_directory(local, top, key_ids.last().copied()).await?;
+    }
     let mut queue = vec![top];
     let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
     while let Some(inode) = queue.pop() {
@@ -150,7 +155,7 @@ async fn notes_on_unaffected(
         ));
     }
     if pairs.iter().any(|(key, value)| key == "encryption" && value != "none") {
-        notes.push("clones of plain volumes stay plain, and plain streams, replicas and moves are refused".to_owned());
+        notes.push("plain streams, replicas and moves are refused".to_owned());
         if crate::inheritance::has_plain_store(local).await? {
             notes.push("the S3 store exists, and stays plain; see `cairn explain unsafe-setting`".to_owned());
         }

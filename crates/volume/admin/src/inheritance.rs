@@ -3,7 +3,7 @@
 use crate::placement::{Layout, Placement, value};
 use crate::protection::Protection;
 use crate::qos::{Compression, Qos};
-use crate::{Error, Local, Result, keys, plans, templates, volumes};
+use crate::{Error, Local, Result, key_rule, keys, plans, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
 pub use cairn_export::keys::root_key;
@@ -45,17 +45,55 @@ pub async fn create(
     name: Option<String>,
     size: u64,
     key: Option<&str>,
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    create_with_key(local, name, size, choose_key(local, key, &change).await?, change).await
+}
+
+/// As [`create`], for a copy of data that had `key`. That data stays its owner's, wherever the copy is.
+#[boxed]
+pub async fn create_for_copy(
+    local: &Local,
+    name: Option<String>,
+    size: u64,
+    key: Option<&str>,
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    let key = match key.filter(|name| *name != NO_KEY) {
+        Some(name) => Some(keys::id_of(local, name).await?),
+        None => choose_key(local, key, &change).await?,
+    };
+    create_with_key(local, name, size, key, change).await
+}
+
+/// The key of a new volume: the one that is named, or else that of its project, or that of the root directory.
+#[boxed]
+pub(crate) async fn choose_key(local: &Local, named: Option<&str>, change: &VolumeChange) -> Result<Option<KeyId>> {
+    let project = plans::project_of_new(local, change).await?;
+    let Some(name) = named else {
+        let owned = match &project {
+            Some(project) => key_rule::owner(&local.cluster, project).await?.default_key(),
+            None => None,
+        };
+        return Ok(owned.or(RootDefaults::read(local).await?.key));
+    };
+    let key = match keys::id_of(local, name).await {
+        Err(error) if name == NO_KEY && error.is_not_found() => None,
+        id => Some(id?),
+    };
+    key_rule::admit(&local.cluster, project.as_deref(), key).await?;
+    Ok(key)
+}
+
+async fn create_with_key(
+    local: &Local,
+    name: Option<String>,
+    size: u64,
+    key: Option<KeyId>,
     mut change: VolumeChange,
 ) -> Result<VolumeId> {
     let root = RootDefaults::read(local).await?;
-    let project_key = plans::apply_defaults(local, &mut change).await?;
-    let key = match key {
-        None => project_key.or(root.key),
-        Some(name) => match keys::id_of(local, name).await {
-            Err(error) if name == NO_KEY && error.is_not_found() => None,
-            id => Some(id?),
-        },
-    };
+    plans::apply_defaults(local, &mut change).await?;
     if root.encoding.is_some() || root.compression.is_some() {
         let (settings, qos) = match &change.template {
             Some(name) => templates::get(&local.cluster, name).await.map(|it| (it.settings, it.qos))?,

@@ -9,7 +9,6 @@ use cairn_macros::boxed;
 use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{VolumeChange, VolumeDetails};
-use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::plans::{self, Present, SELECTING, STORED, TERMS};
 pub use cairn_wire::mds::plans::{Stored, Terms};
 use cairn_wire::mds::projects::{PROJECT_TAG, Project};
@@ -37,7 +36,7 @@ pub(crate) async fn accounts(cluster: &Cluster) -> Result<BTreeMap<String, Strin
     Ok(table::list(cluster, TERMS).await?.into_iter().map(account).collect())
 }
 
-fn named_project(change: &VolumeChange) -> Option<String> {
+pub(crate) fn named_project(change: &VolumeChange) -> Option<String> {
     change.tags.iter().rfind(|(key, _)| key == PROJECT_TAG)?.1.clone()
 }
 
@@ -48,16 +47,22 @@ async fn binding(cluster: &Cluster, name: Option<String>) -> Result<Option<Proje
     Ok((!terms(cluster, &name).await?.own_settings).then_some(project))
 }
 
-/// Gives a new volume the default template of its project, and returns the default key.
-#[boxed]
-pub(crate) async fn apply_defaults(local: &Local, change: &mut VolumeChange) -> Result<Option<KeyId>> {
-    let mut name = named_project(change);
-    if name.is_none() {
-        name = projects::own(local, Right::Manage).await?.filter(|all| all.len() == 1).and_then(|mut all| all.pop());
+/// The project of a new volume: the one that its tag names, or the only one that this client host manages.
+pub(crate) async fn project_of_new(local: &Local, change: &VolumeChange) -> Result<Option<String>> {
+    match named_project(change) {
+        None => {
+            Ok(projects::own(local, Right::Manage).await?.filter(|all| all.len() == 1).and_then(|mut all| all.pop()))
+        }
+        named => Ok(named),
     }
-    let Some(Project { templates, keys, .. }) = binding(&local.cluster, name).await? else { return Ok(None) };
-    change.template = change.template.take().or(templates.into_iter().next());
-    Ok(keys.first().copied())
+}
+
+/// Gives a new volume the default template of its project.
+#[boxed]
+pub(crate) async fn apply_defaults(local: &Local, change: &mut VolumeChange) -> Result<()> {
+    let project = binding(&local.cluster, project_of_new(local, change).await?).await?;
+    change.template = change.template.take().or(project.and_then(|project| project.templates.into_iter().next()));
+    Ok(())
 }
 
 /// A clone in a project keeps the template of its origin if the project lists that, and otherwise gets the default.

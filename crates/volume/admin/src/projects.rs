@@ -1,5 +1,6 @@
 //! Projects, and the rights of client hosts in them. Design: `docs/design/projects.md`.
 
+use crate::key_rule;
 use crate::nodes::{self, ClusterNode};
 use crate::plans::{self, Stored, Terms};
 use crate::{Error, Local, Result, attributes, directories, keys, settings, table, templates, volumes};
@@ -57,10 +58,6 @@ pub struct Project {
     pub own_settings: bool,
     /// The bytes of its volumes with their snapshots, files, objects and backups, at the last sample for billing.
     pub stored: Option<u64>,
-    /// In the response to a change: what it could not apply.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    pub warnings: Vec<String>,
 }
 
 impl Project {
@@ -144,21 +141,7 @@ async fn describe(local: &Local, project: wire::Project, usage: ProjectUsage) ->
     if !local.client.trust().is_limited() {
         stored = table::get::<Stored>(&local.cluster, plans::stored_key(&name)).await?.map(|it| it.total());
     }
-    let warnings = Vec::new();
-    Ok(Project {
-        name,
-        quota,
-        volumes,
-        size,
-        directory,
-        files,
-        files_size,
-        keys,
-        templates,
-        own_settings,
-        stored,
-        warnings,
-    })
+    Ok(Project { name, quota, volumes, size, directory, files, files_size, keys, templates, own_settings, stored })
 }
 
 /// All projects by name. A client host gets those in which it has a right.
@@ -212,6 +195,7 @@ async fn forget(local: &Local, name: &str) -> Result<()> {
 
 #[boxed]
 async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, create: bool) -> Result<Project> {
+    let changes_keys = update.keys.is_some() || update.directory.is_some() || update.own_settings == Some(false);
     project.quota = update.quota.or(project.quota).filter(|quota| *quota > 0);
     if let Some(names) = update.keys {
         project.keys.clear();
@@ -232,6 +216,15 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
     let directory = project.directory.clone();
     let quota = project.quota;
     let default = directory.clone().zip(project.keys.first().copied());
+    let mut terms = plans::terms(&local.cluster, &name).await?;
+    let was_free = terms.own_settings;
+    terms.own_settings = update.own_settings.unwrap_or(was_free);
+    if changes_keys {
+        let owner = key_rule::Owner { name: name.clone(), keys: project.keys.clone(), has_plan: !terms.own_settings };
+        let volumes = if create { Vec::new() } else { members(&local.cluster, &name).await? };
+        let volumes = Vec::from_iter(volumes.iter().map(|info| info.volume));
+        key_rule::check_holdings(local, &owner, &volumes, directory.as_deref()).await?;
+    }
     let request = ProjectRequest::Set { project, create };
     match (call(&local.client, request.clone()).await, directory) {
         // The directory is checked last, so a request that is refused for another reason creates none.
@@ -241,22 +234,25 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
         }
         (outcome, _) => outcome?,
     };
-    let mut terms = plans::terms(&local.cluster, &name).await?;
-    let was_free = terms.own_settings;
-    terms.own_settings = update.own_settings.unwrap_or(was_free);
     let store = keys::store(local);
     if terms.own_settings != was_free {
         store.commit(Batch::new().put(plans::terms_key(&name), &terms)).await?;
     }
+    tell_gateways(local).await?;
     if let Some(stored) = store.get::<Stored>(&plans::stored_key(&name)).await?.filter(|it| it.value.quota != quota) {
         store.commit(Batch::new().put(stored.key, &Stored { quota, ..stored.value })).await?;
     }
-    let mut saved = get(local, &name).await?;
     if let Some((path, key)) = default.filter(|_| !terms.own_settings) {
-        let refusal = encrypt_directory(local, &path, key.to_string()).await.err();
-        saved.warnings.extend(refusal.map(|why| format!("the files in {path} do not get the project's key: {why}")));
+        let refused = |why| Error::Refused(format!("the files in {path} do not get the project's key: {why}"));
+        encrypt_directory(local, &path, key.to_string()).await.map_err(|why| Error::Partial(refused(why).into()))?;
     }
-    Ok(saved)
+    get(local, &name).await
+}
+
+/// The S3 gateways remember the keys of projects until their catalog changes.
+async fn tell_gateways(local: &Local) -> Result<()> {
+    keys::store(local).commit(Batch::new().put(cairn_records::s3::GENERATION, &crate::locks::Mark {})).await?;
+    Ok(())
 }
 
 async fn encrypt_directory(local: &Local, path: &str, key: String) -> Result<()> {
@@ -273,7 +269,8 @@ async fn encrypt_directory(local: &Local, path: &str, key: String) -> Result<()>
 #[boxed]
 pub async fn remove(local: &Local, name: &str) -> Result<()> {
     call(&local.client, ProjectRequest::Delete { name: name.to_owned() }).await?;
-    forget(local, name).await
+    forget(local, name).await?;
+    tell_gateways(local).await
 }
 
 /// Moves the named volumes, and those that have all `tags`, into a project or out of theirs. Returns their names.

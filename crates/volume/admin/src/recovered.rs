@@ -60,9 +60,9 @@ static KINDS: [Kind; 12] = [
     kind("nfs", "nfs/exports/", Stop::SetAside),
     Kind { revision_key: Some("iscsi/revision"), ..kind("iscsi", iscsi::TARGETS, Stop::Clear("started")) },
     kind("nvme", nvme::SUBSYSTEMS, Stop::Clear("running")),
-    Kind { revision_key: Some("s3/generation"), ..kind("s3-key", "s3/keys/", Stop::Mark) },
-    Kind { revision_key: Some("s3/generation"), ..kind("s3-anonymous", s3::BUCKETS, Stop::Mark) },
-    Kind { revision_key: Some("s3/generation"), ..kind("s3-endpoint", s3::ENDPOINTS, Stop::Mark) },
+    Kind { revision_key: Some(s3::GENERATION), ..kind("s3-key", "s3/keys/", Stop::Mark) },
+    Kind { revision_key: Some(s3::GENERATION), ..kind("s3-anonymous", s3::BUCKETS, Stop::Mark) },
+    Kind { revision_key: Some(s3::GENERATION), ..kind("s3-endpoint", s3::ENDPOINTS, Stop::Mark) },
     // The peer itself stays, because it knows the roles of replicated volumes.
     kind("member", peers::PEERS, Stop::Clear("is_member")),
     kind("export", exports::PREFIX, Stop::SetAside),

@@ -7,6 +7,7 @@ use crate::protection::Protection;
 use crate::qos::{self, Qos};
 use crate::settings::with_settings;
 use crate::{Error, Local, Result, clients, inheritance, keys, locks, sectors, snapshot_protection, snapshots, trash};
+use crate::{key_rule, plans};
 pub use cairn_access::clients::explain_open;
 use cairn_client::LocalClient;
 use cairn_env::block::{BlockDevice, BlockOp};
@@ -311,6 +312,14 @@ pub async fn create_copy(
 }
 
 async fn add(cluster: &Cluster, request: ask::catalog::Create) -> Result<VolumeId> {
+    if let Some(project) = plans::named_project(&request.change) {
+        let encryption = match request.source {
+            VolumeSource::Empty(_) => None,
+            VolumeSource::Encrypted(_, encryption) | VolumeSource::EncryptedClone(_, encryption) => Some(encryption),
+            VolumeSource::Clone(layer) => cluster.encryption(ChainOf::Layer(layer)).await?,
+        };
+        key_rule::admit(cluster, Some(&project), encryption.map(|it| it.key)).await?;
+    }
     match cluster.ask(request).await {
         Ok(info) => Ok(info.volume),
         Err(error) => Err(trash::name_in_refusal(cluster, error).await.into()),
@@ -332,23 +341,38 @@ pub async fn create_encrypted(
     Ok(volume)
 }
 
-/// Creates a volume with the content of a snapshot.
+/// Creates a volume with the content of a snapshot. If that is plain, the clone's own data gets a key as a new volume
+/// does. If not, the clone has the key of the snapshot.
 #[boxed]
 pub async fn clone(
-    cluster: &Cluster,
+    local: &Local,
     name: Option<String>,
     snapshot: &SnapshotInfo,
+    key: Option<&str>,
     mut change: VolumeChange,
 ) -> Result<VolumeId> {
+    let cluster = &local.cluster;
     check_not_reserved(name.as_deref())?;
     sectors::check(&change)?;
     qos::check_change(&change)?;
     sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
-    crate::plans::apply_to_clone(cluster, snapshot.volume, &mut change).await?;
+    plans::apply_to_clone(cluster, snapshot.volume, &mut change).await?;
     snapshots::finish(cluster, snapshot).await?;
-    let request = ask::catalog::Create { name, source: VolumeSource::Clone(snapshot.layer), change };
-    let volume = add(cluster, request).await?;
+    let own = cluster.encryption(ChainOf::Layer(snapshot.layer)).await?.map(|it| it.key);
+    let chosen = match (own, key) {
+        (Some(own), None) => Some(own),
+        _ => inheritance::choose_key(local, key, &change).await?,
+    };
+    let source = match (own, chosen) {
+        (None, Some(key)) => VolumeSource::EncryptedClone(snapshot.layer, keys::new_encryption(key)),
+        _ if own == chosen => VolumeSource::Clone(snapshot.layer),
+        _ => return Err(Error::Invalid("a clone of an encrypted snapshot has its key, and no other".to_owned())),
+    };
+    let volume = add(cluster, ask::catalog::Create { name, source, change }).await?;
     cluster.record_head(volume).await;
+    if let VolumeSource::EncryptedClone(_, encryption) = source {
+        keys::confirm_use(local, encryption.key).await?;
+    }
     Ok(volume)
 }
 
@@ -377,6 +401,9 @@ async fn info(cluster: &Cluster, volume: VolumeId) -> Result<VolumeInfo> {
 pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
     sectors::check(&change)?;
     qos::check_change(&change)?;
+    if let Some(project) = plans::named_project(&change) {
+        key_rule::admit(cluster, Some(&project), key_rule::key_of(cluster, volume).await?).await?;
+    }
     cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await?;
     Ok(())
 }

@@ -5,6 +5,7 @@ use crate::site::{Site, optional};
 use cairn_records::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_records::sectors;
 pub use cairn_records::tracked::*;
+use cairn_records::volumes::is_in_trash;
 use cairn_service::Batch;
 use cairn_service::operation::Result;
 use cairn_types::{GlobalId, VolumeId};
@@ -48,9 +49,11 @@ impl Site {
         let prefix = locks::alias_prefix(global_id);
         let aliases = self.store.list::<Mark>(&prefix).await?;
         let aliased = aliases.iter().filter_map(|alias| alias.key[prefix.len()..].parse().ok());
-        for id in (parsed.cluster == self.id()).then_some(parsed.id).into_iter().chain(aliased) {
+        // What a move has left here keeps the id with which it was created, in the trash and after it.
+        for id in aliased.chain((parsed.cluster == self.id()).then_some(parsed.id)) {
             let tracked = optional(self.tracked_by_id(VolumeId(id)).await)?;
-            if let Some(tracked) = tracked.filter(|tracked| tracked.global_id == global_id) {
+            let is_left_over = |it: &Tracked| it.revision == 0 && is_in_trash(it.id(), &it.name);
+            if let Some(tracked) = tracked.filter(|it| it.global_id == global_id && !is_left_over(it)) {
                 return Ok(Some(tracked));
             }
         }

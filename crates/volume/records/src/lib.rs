@@ -11,6 +11,7 @@ pub mod backups;
 pub mod billing;
 pub mod claims;
 pub mod csi;
+pub mod disaster;
 pub mod exports;
 pub mod ha;
 pub mod hardening;

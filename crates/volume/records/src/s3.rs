@@ -2,6 +2,8 @@
 
 /// The start of the names of the store's volumes.
 pub const VOLUME_PREFIX: &str = ".cairn-s3-";
+/// Each change of what the gateways cache rewrites this key.
+pub const GENERATION: &str = "s3/generation";
 /// The key that exists once the store does.
 pub const LAYOUT: &str = "s3/layout";
 /// The prefix of the running gateways.

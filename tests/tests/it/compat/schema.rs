@@ -115,6 +115,8 @@ fn trace_all(schema: &mut Schema) {
         cairn_telemetry::history::Ring,
         cairn_telemetry::history::Series,
         cairn_wire::layer_header::StripeHeader,
+        cairn_wire::mds::archive::ArchiveReply,
+        cairn_wire::mds::archive::ArchiveRequest,
         cairn_wire::mds::arrivals::ArrivalRequest,
         cairn_wire::mds::arrivals::Remedy,
         cairn_wire::mds::clocks::ClockRequest,

@@ -27,7 +27,8 @@ const FINALIZED: &str = "nothing to finalize";
 /// Each is a file system of its own, so that a store gets its default size.
 const DISKS: [&str; 2] = ["disk1", "disk2"];
 /// Servers and sessions write these when they see fit.
-const INCIDENTAL: [&str; 6] = ["port", "mds.list", "disks.list", "nodes.lock", "image.redb", "image.reserve"];
+const INCIDENTAL: [&str; 7] =
+    ["port", "mds.list", "disks.list", "archive.needs", "nodes.lock", "image.redb", "image.reserve"];
 
 /// Two hosts, of which host N has the address 127.0.40.N and its files in `etcN` and `varN`.
 struct Scene {

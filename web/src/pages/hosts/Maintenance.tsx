@@ -5,6 +5,7 @@ import { type Schemas, api, call, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
+import { duration } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status } from "../../ui/display";
 import { Loaded, Page, Panel } from "../../ui/layout";
@@ -59,9 +60,28 @@ export function Maintenance() {
             The names, attributes and settings of everything in the cluster, at one moment. To have it saved on a
             schedule, add a <Link href="/backups">backup target</Link>.
           </p>
+          <LogArchive />
         </Panel>
       </div>
     </Page>
+  );
+}
+
+function LogArchive() {
+  const read = () => call(api.GET("/metadata-archive"));
+  const { data } = useLive(["metadata-archive"], ["cluster"], read, { refetchInterval: GAUGE_PERIOD_MS });
+  if (!data) return null;
+  const words = {
+    current: "Current",
+    behind: `${duration(data.lag_seconds)} behind`,
+    missing: "Not written by any agent",
+    off: "Switched off",
+    unavailable: "Waits for a chunk server or the end of the upgrade",
+  };
+  return (
+    <p className="body">
+      Log archive on the chunk servers: <Status tone={data.state === "current" ? "ok" : "warn"}>{words[data.state]}</Status>
+    </p>
   );
 }
 

@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
 use anyhow::{Context as _, Result};
+use cairn_admin::log_archive::{self, LogArchive, State};
 use cairn_backup::metadata_file::{self, Saved};
 use cairn_command::facts::{Destroys, Facts, file_is_stdout};
 use cairn_mds::backup_file::MAGIC;
@@ -18,6 +19,9 @@ pub enum MetadataCommand {
     /// Writes the metadata of the running cluster to a file.
     #[command(add = Facts::READS.data_if(file_is_stdout))]
     Backup(BackupArgs),
+    /// Shows whether the archive of the metadata log on the chunk servers is current. It exits with 1 if not.
+    #[command(add = Facts::READS)]
+    Archive,
     /// Recovers the metadata from the chunk servers after all metadata servers were lost.
     #[command(add = Facts::changes_without_route("it runs while there is no cluster, and so no API", Destroys::Named))]
     Recover(Box<super::recover::RecoverArgs>),
@@ -42,11 +46,27 @@ pub struct BackupArgs {
 pub fn run(context: &Context, command: &MetadataCommand) -> Result<Report> {
     match command {
         MetadataCommand::Backup(args) => back_up(context, args),
+        MetadataCommand::Archive => show_archive(context),
         MetadataCommand::Recover(args) => super::recover::run(context, args),
         MetadataCommand::Stopped => resume::list(context),
         MetadataCommand::Resume(selection) => resume::resume(context, selection),
         MetadataCommand::Discard(selection) => resume::discard(context, selection),
     }
+}
+
+fn show_archive(context: &Context) -> Result<Report> {
+    let archive = context.with_cluster(async |client, _| Ok(log_archive::status(client).await?))?;
+    let LogArchive { state, lag_seconds, replicas } = archive;
+    let remedy = "start an agent, or see with `cairn agent show log-archive` why it does not write";
+    let text = match state {
+        State::Current => format!("The log archive is current, and has {replicas} replica(s)."),
+        State::Behind => format!("The log archive is {lag_seconds} s behind; {remedy}."),
+        State::Missing => format!("No agent has written the log archive yet; {remedy}."),
+        State::Off => "The log archive is switched off by mds.log_archive.".to_owned(),
+        State::Unavailable => "The log archive needs a chunk server, and `cairn upgrade --finalize`.".to_owned(),
+    };
+    let report = Report::text(archive, text);
+    Ok(if state == State::Current { report } else { report.exit(crate::exit::FAILED) })
 }
 
 fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {

@@ -181,7 +181,6 @@ pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
                 return Ok(moved(projects::assign(local, None, volumes, tag, *force).await?));
             }
         };
-        super::volume::warn(project.warnings.clone());
         Ok(Report::new(project, |project| print(vec![project])))
     })
 }

@@ -5,6 +5,7 @@
 mod access;
 pub mod resume;
 pub mod scan;
+mod source;
 
 use crate::context::Context;
 use crate::exit::{self, usage};
@@ -16,17 +17,16 @@ use cairn_admin::recovered;
 use cairn_command::facts::Mark;
 use cairn_command::metadata_server::{FreshDir, fresh_instance};
 use cairn_hosts::procedures::listen::own_address;
+use cairn_mds::disaster::{self, TERM_MARGIN};
 use cairn_mds::repository::Identity;
-use cairn_mds::{
-    backup_file,
-    disaster::{self, TERM_MARGIN},
-};
 use cairn_meta::recover::{Options, Report as Findings, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
 use clap::Args;
+use serde::Serialize;
+use source::Origin;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub struct RecoverArgs {
     /// Address to listen on, `IP[:PORT]`. An address that is already in every host's bs.list saves editing those files.
     #[arg(short = 'a', value_name = "ADDR")]
     addr: String,
-    /// Restores names, attributes and sizes from a file written by `metadata backup`.
+    /// Restores names, attributes and sizes from a file written by `metadata backup`, unless the log archive is newer.
     #[arg(long, value_name = "FILE", conflicts_with = "from_mds")]
     from_backup: Option<PathBuf>,
     /// Restores them from the directory of the only surviving metadata server. It must be stopped and never run again.
@@ -52,6 +52,12 @@ pub struct RecoverArgs {
     /// Uses the last checkpoint of that server, for when its log is unreadable.
     #[arg(long, requires = "from_mds")]
     without_log: bool,
+    /// Restores them from this log archive, although it is not the newest.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["from_backup", "from_mds", "without_archive"])]
+    from_archive: Option<u64>,
+    /// Ignores the log archive on the chunk servers.
+    #[arg(long)]
+    without_archive: bool,
     /// Shows what would be recovered and changes nothing. The exit code is that of a real run.
     #[arg(long, add = Mark::DryRun)]
     dry_run: bool,
@@ -62,6 +68,10 @@ pub struct RecoverArgs {
     /// as zeros.
     #[arg(long)]
     accept_gone: bool,
+    /// Accepts block volumes that are newer than the old metadata. If one has reused a name, that name opens its former
+    /// volume until you rename both.
+    #[arg(long)]
+    accept_new_volumes: bool,
     /// Goes on if the password does not open the secrets of services. S3 users, NFS exports and the like are then lost.
     #[arg(long)]
     accept_lost_secrets: bool,
@@ -144,9 +154,16 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     if !args.dry_run {
         fresh = Some(FreshDir::prepare(&args.repository)?);
     }
-    let scan::Scanned { listings, headers, records } = read_sources(&args.sources, name)?;
-    let (term, backup) = read_backup(args, name)?;
-    let backup = backup.map(|old| access::check_secrets(context, old, &key, args.accept_lost_secrets)).transpose()?;
+    let scanned = read_sources(&args.sources, name)?;
+    let source::Source { old, end } = source::choose(context, args, &key, &scanned)?;
+    let scan::Scanned { listings, headers, records, .. } = scanned;
+    let term = end.term + TERM_MARGIN;
+    let origin = old.as_ref().map(|old| old.origin);
+    let may_be_current = old.as_ref().is_some_and(|old| old.is_current);
+    let lasting = |pairs: Pairs| pairs.into_iter().filter(|(row, _)| !is_unfinished_work(row) && !is_nfs_state(row));
+    let backup =
+        old.map(|old| access::check_secrets(context, lasting(old.pairs).collect(), &key, args.accept_lost_secrets));
+    let backup = backup.transpose()?;
     let options = Options {
         name: name.to_owned(),
         addr,
@@ -157,11 +174,14 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         sizes: args.size.iter().cloned().collect(),
         removed: args.removed.iter().copied().map(CsId).collect(),
         records,
+        last_index: end.index,
         wall_ns: cairn_env_real::clock::wall(),
     };
     let (mut state, report) = recover_with_layers(&options, &listings, &headers, backup)?;
     // The findings are shown also if the new server cannot be written.
-    Report::text(serde_json::to_value(&report)?, report.to_string()).print(context.json())?;
+    let is_current = may_be_current && report.has_read_all_servers() && !report.shows_later_changes;
+    let outcome = Outcome { source: origin, is_current, findings: &report };
+    Report::text(serde_json::to_value(&outcome)?, outcome.to_string()).print(context.json())?;
     if !report.is_whole() && !args.incomplete {
         eprintln!(
             "cairn: something is missing, and nothing was changed: give all chunk servers, name those that were \
@@ -169,7 +189,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         );
         return Ok(Report::done().exit(exit::FAILED));
     }
-    if !report.gone.is_empty() && !args.accept_gone {
+    if !report.gone.is_empty() && !args.accept_gone && !is_current {
         eprintln!(
             "cairn: no chunk server has the data of {} files or volumes of the backup, and nothing was changed: give \
              the servers that may have them, or use --accept-gone if all of these were removed, truncated or trimmed \
@@ -186,6 +206,16 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         );
         return Ok(Report::done().exit(exit::FAILED));
     }
+    if !report.new_volumes.is_empty() && !args.accept_new_volumes {
+        eprintln!(
+            "cairn: {} block volumes are newer than the old metadata, and nothing was changed. If one was given the \
+             name of a deleted volume, that name would open the deleted one: use --accept-new-volumes, and give {} their \
+             names before you resume access",
+            report.new_volumes.len(),
+            report.new_volumes.join(", ")
+        );
+        return Ok(Report::done().exit(exit::FAILED));
+    }
     let doubts = format!("after this recovery, {}", report.doubts().join("; "));
     eprintln!("note: {doubts}");
     let Some(mut fresh) = fresh else {
@@ -195,10 +225,10 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     crate::confirm::on_terminal(args.yes, "this creates a metadata server with that state")?;
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
-    suspend_old_decisions(&mut state, report.index, args.keep_grants);
+    suspend_old_decisions(&mut state, report.index, args.keep_grants, is_current);
     let recovery = cairn_backup::recovered::value(options.wall_ns);
     cairn_meta::renew_pass_key(&mut state, cairn_wire::pass::PassKey(cairn_env_real::random_bytes()));
-    cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
+    cairn_meta::put_service_value(&mut state, cairn_records::disaster::KEY, recovery, report.index);
     let clients = cairn_meta::limited_hosts(&state);
     if !args.keep_grants {
         cairn_meta::clear_grants(&mut state);
@@ -228,6 +258,33 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     }
     access::print_grants(&clients, args.keep_grants);
     Ok(Report::done())
+}
+
+/// The findings of a recovery, with the state on which they build.
+#[derive(Serialize)]
+struct Outcome<'a> {
+    source: Option<Origin>,
+    /// The log archive lacks at most its last 15 seconds.
+    is_current: bool,
+    #[serde(flatten)]
+    findings: &'a Findings,
+}
+
+impl std::fmt::Display for Outcome<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if let Some((origin, time)) = self.source.zip(self.findings.as_of_ns) {
+            let (from, later) = match origin {
+                Origin::LogArchive if self.is_current => {
+                    ("the log archive", "It was current: repeat the changes of the last 15 seconds before the loss.")
+                }
+                Origin::LogArchive => ("the log archive", "It may have been behind: repeat all later changes."),
+                Origin::Backup => ("the backup", "Repeat all later changes."),
+                Origin::MetadataServer => ("the surviving server", "Repeat all later changes."),
+            };
+            writeln!(f, "Names and settings are as of {}, from {from}. {later}", time.to_rfc3339())?;
+        }
+        write!(f, "{}", self.findings)
+    }
 }
 
 /// Two groups of one cluster would be the end of its data: there must be nobody left who could serve.
@@ -272,29 +329,6 @@ fn read_sources(sources: &[PathBuf], name: &str) -> Result<scan::Scanned> {
     Ok(scan::join(sources.iter().map(read).collect::<Result<_>>()?))
 }
 
-/// Term to go on from, and the state of before.
-fn read_backup(args: &RecoverArgs, name: &str) -> Result<(u64, Option<MemKv>)> {
-    let (term, of, pairs) = if let Some(path) = &args.from_backup {
-        let file = std::fs::File::open(path).with_context(|| format!("open {}", path.display()))?;
-        let (header, pairs) = backup_file::read(std::io::BufReader::new(file))
-            .with_context(|| format!("read the backup {}", path.display()))?;
-        (header.term, header.name, pairs)
-    } else if let Some(dir) = &args.from_mds {
-        let absolute = std::path::absolute(&args.repository)?;
-        let scratch = absolute.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
-        let (identity, term, pairs) = disaster::read(dir, scratch, args.without_log)
-            .with_context(|| format!("read the metadata server in {}", dir.display()))?;
-        (term, identity.cluster_name, pairs)
-    } else {
-        return Ok((TERM_MARGIN, None));
-    };
-    if of != name {
-        bail!("the backup belongs to cluster {of}, not {name}");
-    }
-    let pairs = pairs.into_iter().filter(|(row, _)| !is_unfinished_work(row) && !is_nfs_state(row));
-    Ok((term + TERM_MARGIN, Some(pairs.collect())))
-}
-
 /// Locks the volumes that are replicated or mirrored, because their roles may have changed since the backup.
 fn mark_roles(state: &mut MemKv, report: &Findings) {
     let table = cairn_meta::service_values(state, cairn_bridge::PREFIX).into_iter().collect();
@@ -314,10 +348,10 @@ fn mark_roles(state: &mut MemKv, report: &Findings) {
 }
 
 /// Permissions and deletions of the backup may have been taken back since.
-fn suspend_old_decisions(state: &mut MemKv, index: u64, keeps_access: bool) {
+fn suspend_old_decisions(state: &mut MemKv, index: u64, keeps_access: bool, is_current: bool) {
     let old: recovered::Table = recovered::prefixes().flat_map(|it| cairn_meta::service_values(state, it)).collect();
     let mut new = old.clone();
-    let kept = recovered::keep_trash(&mut new);
+    let kept = if is_current { Vec::new() } else { recovered::keep_trash(&mut new) };
     if !kept.is_empty() {
         eprintln!(
             "note: these are in the trash and no longer expire, because they may have been restored since: {}",

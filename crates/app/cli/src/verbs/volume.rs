@@ -169,6 +169,9 @@ pub enum VolumeVerb {
         snapshot: String,
         /// Name of the new volume. Without one it is listed under its global id.
         name: Option<String>,
+        /// The key of what is written to a clone of a plain snapshot, or `none`. Default: as for a new volume.
+        #[arg(long, value_name = "KEY")]
+        encrypt: Option<String>,
         /// Its settings.
         #[command(flatten)]
         settings: NewVolumeArgs,
@@ -297,9 +300,9 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
                 warn(cairn_admin::projects::change_volume(local, &info, change).await?);
                 info.volume
             }
-            (VolumeVerb::Clone { snapshot, name, .. }, _) => {
+            (VolumeVerb::Clone { snapshot, name, encrypt, .. }, _) => {
                 let snapshot = cluster.snapshot(snapshot).await?;
-                let clone = volumes::clone(cluster, name.clone(), &snapshot, change).await?;
+                let clone = volumes::clone(local, name.clone(), &snapshot, encrypt.as_deref(), change).await?;
                 warn(volumes::clone_warnings(local, &snapshot, clone).await?);
                 clone
             }

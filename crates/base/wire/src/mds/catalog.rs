@@ -113,6 +113,8 @@ pub enum VolumeSource {
     Clone(LayerId),
     /// Zeros, so many bytes, in a volume whose data is encrypted.
     Encrypted(u64, super::encryption::Encryption),
+    /// The layer of a plain snapshot to clone. What is written to the clone is encrypted.
+    EncryptedClone(LayerId, super::encryption::Encryption),
 }
 
 /// Requests about the catalog. New variants go at the end.

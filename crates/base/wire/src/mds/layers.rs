@@ -107,6 +107,18 @@ pub struct LayerInfo {
     pub snapshot: Option<SnapshotLabel>,
     /// Present when its blocks are in stripe groups; `data` then holds their index.
     pub sealed: Option<SealedInfo>,
+    /// Set if it is plain, and in the chain of an encrypted clone. It travels in [`LayerReply::ChainOverPlain`].
+    #[serde(skip)]
+    pub plain_origin: Option<PlainOrigin>,
+}
+
+/// How a plain layer is read through an encrypted clone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlainOrigin {
+    /// The marker of the layer.
+    pub marker: Marker,
+    /// The encryption of the clone.
+    pub encryption: super::encryption::Encryption,
 }
 
 /// A cut that waits for the holder of a volume.
@@ -407,6 +419,25 @@ pub enum LayerReply {
     Arrivals(Vec<ArrivalInfo>),
     /// None when the layer does not arrive any more.
     Route(Option<Route>),
+    /// The chain of an encrypted clone. Its layers from the position `plain_from` on are plain, and have this marker.
+    ChainOverPlain {
+        chain: Box<Chain>,
+        qos: super::qos::Qos,
+        plain_from: u32,
+        marker: Marker,
+    },
+}
+
+impl Chain {
+    /// The chain of a [`LayerReply::ChainOverPlain`].
+    #[must_use]
+    pub fn over_plain(mut self, plain_from: u32, marker: Marker) -> Self {
+        let encryption = self.marker.and_then(|own| super::encryption::Encryption::of_marker(&own));
+        for layer in self.layers.iter_mut().skip(plain_from as usize) {
+            layer.plain_origin = encryption.map(|encryption| PlainOrigin { marker, encryption });
+        }
+        self
+    }
 }
 
 /// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.

@@ -8,6 +8,8 @@ pub const CAPACITY_QUOTA: &str = "gen.capacity_quota";
 pub const PACK_SMALL_FILES: &str = "gen.pack_small_files";
 /// Whether chunks get a replica on the host that uses them.
 pub const LOCALITY: &str = "mds.alloc.locality";
+/// Whether an agent keeps an archive of the metadata log on the chunk servers.
+pub const LOG_ARCHIVE: &str = "mds.log_archive";
 /// Keeps every replica where it is until an operator has read the report of a recovery.
 pub const RECOVERY_HOLD: &str = "mds.recovery.hold";
 /// The difference in utilization at which rebalancing starts.
@@ -180,6 +182,14 @@ pub const PARAMETERS: &[Parameter] = &[
         max: 1_000_000,
         unit: Unit::Count,
         doc: "Number of events kept in the event log.",
+    },
+    Parameter {
+        key: LOG_ARCHIVE,
+        default: 1,
+        min: 0,
+        max: 1,
+        unit: Unit::Switch,
+        doc: "1: an agent archives the metadata on the chunk servers as it changes; 0: the archive is deleted.",
     },
     Parameter {
         key: RECOVERY_HOLD,

@@ -187,6 +187,7 @@ pub enum MdsReply {
     Clocks(super::clocks::ClockStatus),
     Risk(super::risks::RiskReply),
     Project(super::projects::ProjectReply),
+    Archive(super::archive::ArchiveReply),
 }
 
 impl MdsReply {

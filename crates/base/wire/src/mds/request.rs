@@ -578,6 +578,8 @@ pub enum MdsRequest {
     Risk(super::risks::RiskRequest),
     /// Projects, limited hosts and their passes.
     Project(projects::ProjectRequest),
+    /// The archive of the log.
+    Archive(super::archive::ArchiveRequest),
 }
 
 /// What [`MdsRequest::CreateWith`] gives its inode, which is never seen without them.
@@ -665,6 +667,7 @@ impl MdsRequest {
             DirectorySnapshot(request) => return request.is_read(),
             Clock(request) => return *request != clocks::ClockRequest::Confirm,
             Risk(_) => return true,
+            Archive(request) => return *request != super::archive::ArchiveRequest::Create,
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }

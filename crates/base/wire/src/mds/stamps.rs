@@ -47,6 +47,10 @@ impl MdsRequest {
             Self::Catalog(
                 catalog::CatalogRequest::TemplateSetWithQos { .. } | catalog::CatalogRequest::TemplateQos,
             ) => Level(6),
+            Self::Catalog(catalog::CatalogRequest::Create {
+                source: catalog::VolumeSource::EncryptedClone(..),
+                ..
+            }) => Level(8),
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level(3),
             Self::UnlinkIn { .. } => Level(3),
             Self::CreateUnnamed(_) => Level(4),
@@ -62,6 +66,7 @@ impl MdsRequest {
             Self::Project(super::projects::ProjectRequest::Describe { .. }) => Level(7),
             Self::Project(_) => Level(6),
             Self::Risk(_) => Level(6),
+            Self::Archive(_) => super::archive::ARCHIVE_LEVEL,
             Self::TopologySince { .. } => Level(5),
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level(5),
             Self::SessionOpen { .. }

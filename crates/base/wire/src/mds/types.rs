@@ -604,6 +604,8 @@ pub enum CsOrder {
     },
     /// Follows a [`CsOrder::Rebuild`]: where no source knows what a block held, the replica keeps its own.
     KeepOwn { chunk: ChunkId },
+    /// The log archive is behind until it has this entry. The server keeps the highest such index for a recovery.
+    ArchiveNeeds { index: u64 },
 }
 
 /// How an order ended.

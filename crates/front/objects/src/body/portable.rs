@@ -289,6 +289,13 @@ impl Objects {
             Some(KeySource::Customer) => Some(KeySource::Customer),
             other => default_key.or(other),
         };
+        let source = match self.catalog().project_key(bucket).await? {
+            Some(key) if self.catalog().key_refusal(bucket, source.as_ref()).await?.is_some() => {
+                self.catalog().use_key(&key.to_string(), bucket.id).await?;
+                Some(KeySource::Named(key, key.to_string()))
+            }
+            _ => source,
+        };
         let mut cipher = None;
         if let Some(source) = source
             && let Some(parent) = self.parent_key(&source).await?

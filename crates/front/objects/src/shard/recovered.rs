@@ -7,6 +7,7 @@ use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{Error, keys};
 use cairn_export::Cluster;
 use cairn_service::Batch;
+use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange};
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
 use std::sync::Arc;
@@ -32,12 +33,7 @@ impl Shard {
             return Ok(());
         }
         for (key, id) in known {
-            let found = find(cluster, &id.to_string()).await?;
-            let Some(VolumeInfo { volume, .. }) = found.filter(|it| it.name.starts_with(RECOVERED)) else { continue };
-            let change = VolumeChange { tags: volume_tags(), ..VolumeChange::default() };
-            cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await?;
-            cluster.call(MdsRequest::VolumeResize { volume, size: SEGMENT_SIZE, shrink: false }).await?;
-            cluster.call(MdsRequest::VolumeRename { volume, name: volumes.name(keys::number_of(&key)?) }).await?;
+            take_back(cluster, VolumeId(id), volumes.name(keys::number_of(&key)?), SEGMENT_SIZE).await?;
         }
         Ok(())
     }
@@ -60,6 +56,24 @@ impl Shard {
         }
         Ok(())
     }
+}
+
+impl Bucket {
+    /// True for a bucket that was made for objects whose own bucket a recovery of the metadata has lost.
+    pub fn is_recovered(&self) -> bool {
+        self.name == ownerless(self.id).name
+    }
+}
+
+/// Gives a volume of the store its name and size back, if a recovery has found it without them.
+pub(super) async fn take_back(cluster: &Cluster, id: VolumeId, name: String, size: u64) -> Result<(), Error> {
+    let found = find(cluster, &id.0.to_string()).await?;
+    let Some(VolumeInfo { volume, .. }) = found.filter(|it| it.name.starts_with(RECOVERED)) else { return Ok(()) };
+    let change = VolumeChange { tags: volume_tags(), ..VolumeChange::default() };
+    cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await?;
+    cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await?;
+    cluster.call(MdsRequest::VolumeRename { volume, name }).await?;
+    Ok(())
 }
 
 /// It has versioning, because its objects may have versions.

@@ -5,6 +5,7 @@ use crate::documents;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Condition, Grantee, Which};
 use cairn_objects::{After, Entry, Error, Kind, Listing, clock};
+use cairn_records::disaster::{self, Recovery};
 use cairn_service::consent::Consent;
 use futures::{Stream, TryStreamExt, stream};
 use s3s::dto::ObjectLockConfiguration;
@@ -20,7 +21,7 @@ impl BucketAccess {
         let missing = || DirectError::NotFound(format!("bucket `{}` does not exist", self.bucket));
         let found = catalog.refresh().await?.bucket(&self.bucket).await?;
         let bucket = found.filter(|it| id.is_none_or(|id| id == format!("{:016x}", it.id))).ok_or_else(missing)?;
-        let has_lock = documents::has::<ObjectLockConfiguration>(&bucket);
+        let has_lock = self.may_have_locks(&bucket).await?;
         if self.objects.find_gateway().await? {
             match self.objects.delete_bucket(&bucket).await {
                 Err(Error::BucketNotEmpty) => {}
@@ -47,7 +48,10 @@ impl BucketAccess {
     pub async fn check_unlocked(&self) -> Result {
         let catalog = self.objects.catalog();
         let found = catalog.refresh().await?.bucket(&self.bucket).await?;
-        let Some(bucket) = found.filter(|it| documents::has::<ObjectLockConfiguration>(it)) else { return Ok(()) };
+        let Some(bucket) = found else { return Ok(()) };
+        if !self.may_have_locks(&bucket).await? {
+            return Ok(());
+        }
         if self.objects.find_gateway().await? {
             self.refuse_if_locked(&bucket, "").await
         } else if catalog.status().await?.shards == 0 {
@@ -55,6 +59,16 @@ impl BucketAccess {
         } else {
             Err(DirectError::NoGateway)
         }
+    }
+
+    /// A recovery of the metadata can lose the setting of a bucket, while its versions keep their locks.
+    pub(super) async fn may_have_locks(&self, bucket: &Bucket) -> Result<bool> {
+        if documents::has::<ObjectLockConfiguration>(bucket) {
+            return Ok(true);
+        }
+        let recovery = self.objects.catalog().handle().store().get::<Recovery>(disaster::KEY).await?;
+        let has_lived_through = |it: &Recovery| bucket.created_ms <= it.recovered_ns.as_nanos() / 1_000_000;
+        Ok(recovery.is_some_and(|it| has_lived_through(&it.value)) || bucket.is_recovered())
     }
 
     /// The shards free the objects later, and look at no lock.

@@ -108,7 +108,7 @@ impl BucketAccess {
         let call = self.served_call().await?;
         let bucket = call.addressed_bucket(&self.bucket).await?;
         let has_versions = folder.entries.iter().any(|entry| entry.version.is_some());
-        if has_versions && crate::documents::has::<s3s::dto::ObjectLockConfiguration>(&bucket) {
+        if has_versions && self.may_have_locks(&bucket).await? {
             self.refuse_if_locked(&bucket, &folder.prefix).await?;
         }
         let keys: Vec<&[ListedObject]> = folder.entries.chunk_by(|a, b| a.key == b.key).collect();

@@ -55,7 +55,7 @@ impl Upload {
             return Err(fail!(InvalidArgument, "a part number is between 1 and {PARTS_MAX}"));
         }
         let _admission = admit(call, &self.bucket, "", Usage { objects: 0, bytes: *source.sizes.start() }).await?;
-        let cipher = encryption::open(call, &self.found.object).await?;
+        let cipher = encryption::open_for_part(call, &self.bucket, &self.found.object).await?;
         let writer = call.objects.write_part(&self.found, cipher);
         let _ = call.early_headers.set(call.reply.clone());
         let Stored { body, etag: md5, checksum } = source.store(call, &self.bucket, writer).await?;

@@ -33,6 +33,12 @@ impl CsCore {
         self.mds.disks()
     }
 
+    /// The highest log index that the log archive was overdue to have since this start, or zero. The shell saves it for
+    /// a metadata recovery.
+    pub fn archive_needs(&self) -> u64 {
+        self.archive_needs
+    }
+
     /// True once the metadata servers have accepted this start as the successor of the last. Nothing is served before.
     pub fn is_admitted(&self) -> bool {
         self.admission.is_admitted()

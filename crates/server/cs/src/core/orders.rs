@@ -29,6 +29,7 @@ impl CsCore {
                 CsOrder::VerifyRate { chunks_per_minute } => self.scrub.set_rate(now, chunks_per_minute),
                 CsOrder::Check { chunk } => self.checks.order(now.mono, chunk, None),
                 CsOrder::Repair { chunk, sources } => self.checks.order(now.mono, chunk, Some(sources)),
+                CsOrder::ArchiveNeeds { index } => self.archive_needs = self.archive_needs.max(index),
                 CsOrder::KeepOwn { chunk } => self.rebuilds.keep_own(chunk),
                 CsOrder::Level(level) if level > self.config.level => {
                     let reason = format!(

@@ -724,7 +724,11 @@ impl World {
 fn is_about(order: &CsOrder, done: &OrderDone) -> bool {
     match order {
         // Told with every answer to a heartbeat.
-        CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => false,
+        CsOrder::VerifyRate { .. }
+        | CsOrder::Level(_)
+        | CsOrder::Fence(_)
+        | CsOrder::KeepOwn { .. }
+        | CsOrder::ArchiveNeeds { .. } => false,
         CsOrder::Raise { chunk, version, .. } => {
             (*chunk, *version, OrderKind::Raise) == (done.chunk, done.version, done.kind)
         }

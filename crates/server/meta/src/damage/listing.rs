@@ -64,6 +64,13 @@ pub(crate) fn lacks_header(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, data: Volume
     chunks.iter().any(|(key, _)| loss_at(tx, fleet, upkeep, (data, keys::number(key, 9))).is_some())
 }
 
+/// True when a part of a small volume is lost.
+pub(crate) fn has_loss(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) -> bool {
+    let chunks = || tx.kv().scan_prefix(&keys::one(keys::CHUNK, volume.0), usize::MAX);
+    (tx.globals.counts.offline > 0 || upkeep.damage.has_losses())
+        && chunks().iter().any(|(key, _)| loss_at(tx, fleet, upkeep, (volume, keys::number(key, 9))).is_some())
+}
+
 /// The other volumes that have a layer above this one.
 fn clones(tx: &Tx, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
     let mut above = layers::children(tx, layer, LAYERS_MAX);

@@ -42,6 +42,7 @@ pub(crate) fn check_layers(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
         assert!(layers::layer(tx, LayerId(keys::number(&key, 1))).is_ok(), "an arrival has no layer");
     }
     for (id, _) in inodes.iter().filter(|(_, inode)| inode.is_hidden() && inode.nlink > 0) {
-        assert!(layers::role(tx, VolumeId(id.0)).is_some(), "{id} is a data volume without a use");
+        let is_archive = crate::archive::load(tx).is_some_and(|archive| archive.volume == Some(VolumeId(id.0)));
+        assert!(layers::role(tx, VolumeId(id.0)).is_some() || is_archive, "{id} is a data volume without a use");
     }
 }

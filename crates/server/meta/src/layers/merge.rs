@@ -77,7 +77,7 @@ impl LayerHandler<'_> {
         let mut layer = layers::layer(self.tx, id).expect("found by the caller");
         let child = layers::layer(self.tx, child_id).expect("indexed");
         // The end of the arrival examines both layers again.
-        if layer.state.cursor().or(child.state.cursor()).is_some() {
+        if layer.state.cursor().or(child.state.cursor()).is_some() || child.marker != layer.marker {
             return;
         }
         if self.stripes().merge_by_sealing(&layer, (child_id, &child), may_freeze) {
@@ -215,6 +215,8 @@ pub(super) fn merge_source(tx: &Tx, id: LayerId, layer: &Layer) -> Option<LayerI
     let is_only = children.len() == 1 || planted!("merge_ignores_second_child");
     let is_only = is_only && files::pinned_size(tx, id).is_none();
     let child = children.first().copied().filter(|child| !super::arrivals::is_arriving(tx, *child));
+    // Only a flatten copies between an encrypted clone and its plain origin.
+    let child = child.filter(|child| layers::layer(tx, *child).is_ok_and(|child| child.marker == layer.marker));
     child.filter(|_| is_only && layer.snapshot.is_none() && layer.state == LayerState::Frozen)
 }
 

@@ -196,6 +196,18 @@ impl LayerHandler<'_> {
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
     }
 
+    /// Gives a new volume an encrypted head over a plain snapshot.
+    pub(crate) fn new_encrypted_head(
+        &mut self,
+        volume: VolumeId,
+        parent: LayerId,
+        marker: cairn_wire::mds::layers::Marker,
+    ) {
+        self.new_head(volume, parent);
+        let (id, head) = head(self.tx, volume).expect("made above");
+        self.set_layer(id, Some(&Layer { marker, ..head }));
+    }
+
     /// Gives a new volume a head without a parent. The head has a data volume of its own, so no merge makes the volume
     /// plain, and the marker stays.
     pub(crate) fn new_root(&mut self, volume: VolumeId, inode: &Inode, marker: cairn_wire::mds::layers::Marker) {
@@ -273,6 +285,7 @@ pub(crate) fn shown_name(tx: &Tx, volume: VolumeId, inode: &Inode) -> String {
             Ok(inode) => shown_name(tx, data, &inode),
             Err(_) => data.to_string(),
         },
+        _ if cairn_wire::mds::archive::is_archive(volume) => crate::archive::NAME.to_owned(),
         _ if inode.is_hidden() => volume.to_string(),
         _ => String::from_utf8_lossy(&inode.text).into_owned(),
     }

@@ -25,9 +25,15 @@ pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: 
     match request {
         LayerRequest::Chain(of) => {
             let chain = Box::new(chain(tx, sessions, fleet, *of)?);
-            let ChainOf::Volume(volume) = of else { return reply(LayerReply::Chain(chain)) };
-            let qos = qos::limits(tx, &layers::extras(tx, *volume));
-            reply(if qos.is_empty() { LayerReply::Chain(chain) } else { LayerReply::ChainWithQos(chain, qos) })
+            let qos = match of {
+                ChainOf::Volume(volume) => qos::limits(tx, &layers::extras(tx, *volume)),
+                ChainOf::Layer(_) => Default::default(),
+            };
+            reply(match plain_origin(tx, &chain) {
+                Some((plain_from, marker)) => LayerReply::ChainOverPlain { chain, qos, plain_from, marker },
+                None if qos.is_empty() => LayerReply::Chain(chain),
+                None => LayerReply::ChainWithQos(chain, qos),
+            })
         }
         LayerRequest::Children { layer, after } => {
             let ids = tx.index_of(keys::CHILD, layer.0, after.0, CHILDREN_MAX).into_iter().map(LayerId);
@@ -72,7 +78,21 @@ pub(super) fn layer_info(tx: &Tx, sessions: &Sessions, id: LayerId, layer: Layer
     let held = !lease.is_free();
     let clean = !lease.unclean;
     let sealed = stripes::sealed(tx, data).map(|sealed| sealed.info);
-    LayerInfo { layer: id, data, epoch, held, clean, volume, parent, state, size, span, snapshot, sealed }
+    LayerInfo {
+        layer: id,
+        data,
+        epoch,
+        held,
+        clean,
+        volume,
+        parent,
+        state,
+        size,
+        span,
+        snapshot,
+        sealed,
+        plain_origin: None,
+    }
 }
 
 /// The one layer of a plain volume.
@@ -117,6 +137,15 @@ fn chain(tx: &Tx, sessions: &Sessions, fleet: &Fleet, of: ChainOf) -> Result<Cha
     }
     let chunk_size = layers::data_inode(tx, sessions, first.data).policy.chunk_size();
     Ok(Chain { layers, marker: Some(first.marker), chunk_size, limits, cut, encoding })
+}
+
+/// The position and the marker of the first plain layer below an encrypted clone.
+fn plain_origin(tx: &Tx, chain: &Chain) -> Option<(u32, cairn_wire::mds::layers::Marker)> {
+    let own = chain.marker.filter(|own| cairn_wire::mds::encryption::Encryption::of_marker(own).is_some())?;
+    // The marker changes only where a clone begins.
+    let origins = (1..).zip(chain.layers.array_windows()).filter(|(_, [child, parent])| child.volume != parent.volume);
+    let mut markers = origins.filter_map(|(at, [_, parent])| Some((at, layers::layer(tx, parent.layer).ok()?.marker)));
+    markers.find(|(_, marker)| *marker != own)
 }
 
 fn frozen_map(tx: &Tx, fleet: &Fleet, data: VolumeId, epoch: Epoch, index: u64, limit: u32) -> Answer {

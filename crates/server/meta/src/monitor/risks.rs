@@ -44,7 +44,8 @@ pub(crate) fn query(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, request: &RiskReque
             let mut volumes = BTreeSet::new();
             for (volume, index) in places {
                 let chunk = chunks::chunk(tx, volume, index).expect("the index by server names chunks that exist");
-                if !survives(tx, fleet, upkeep, &chunk, &stopped) {
+                // Nobody waits for the log archive.
+                if !survives(tx, fleet, upkeep, &chunk, &stopped) && !cairn_wire::mds::archive::is_archive(volume) {
                     volumes.insert(stripes::health::group_of(tx, volume, &chunk).map_or(volume, |(data, _)| data));
                 }
             }

@@ -157,6 +157,12 @@ fn health_with(
 /// domain may not count in full.
 pub(crate) fn stat_fs(tx: &Tx, fleet: &Fleet) -> MdsReply {
     let policy = tx.inode(InodeId::ROOT).map(|root| root.policy).unwrap_or_default();
+    let (capacity, free) = space_for(tx, fleet, &policy);
+    MdsReply::StatFs { capacity, free, inodes: tx.globals.inodes - crate::packs::sums(tx).packs }
+}
+
+/// The capacity and the free space for data with this policy, in bytes.
+pub(crate) fn space_for(tx: &Tx, fleet: &Fleet, policy: &crate::storage::record::Policy) -> (u64, u64) {
     let mut domains: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     let margin = tx.config("mds.alloc.fill_margin").min(100);
     for (slot, server) in servers::slots(tx, fleet).iter().zip(fleet.servers.values()) {
@@ -173,6 +179,5 @@ pub(crate) fn stat_fs(tx: &Tx, fleet: &Fleet) -> MdsReply {
     let free = placement::allocatable(&free, copies);
     let capacity = placement::allocatable(&capacity, copies).max(free);
     let limit = |(quota, left): (u64, u64)| (capacity.min(quota / copies), free.min(left / copies));
-    let (capacity, free) = quota::quota(tx, fleet).map_or((capacity, free), limit);
-    MdsReply::StatFs { capacity, free, inodes: tx.globals.inodes - crate::packs::sums(tx).packs }
+    quota::quota(tx, fleet).map_or((capacity, free), limit)
 }

@@ -361,6 +361,10 @@ fn examine(
             continue;
         }
         examined.chunks += 1;
+        // The archive follows the servers that stay.
+        if cairn_wire::mds::archive::is_archive(volume) {
+            continue;
+        }
         let is_away = !repair::standing(fleet, cs).answers();
         examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
         if moving && examined.unplaceable.is_none() && !can_move(tx, fleet, upkeep, &chunk, volume, cs) {

@@ -14,7 +14,7 @@ mod fixture_tests;
 pub(crate) mod headers;
 mod hosts;
 mod leases;
-mod passes;
+pub(crate) mod passes;
 mod peers;
 mod queries;
 mod quota;

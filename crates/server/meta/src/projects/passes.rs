@@ -10,7 +10,7 @@ use crate::tx::Tx;
 use crate::volume::{chunks, leases};
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE_U64, VolumeId};
-use cairn_wire::mds::projects::ProjectReply;
+use cairn_wire::mds::projects::{ProjectReply, ProjectRequest};
 use cairn_wire::mds::{HeardLog, MdsError, MdsReply};
 use cairn_wire::pass::{CLAIMS_MAX, Claim, HostKey, PassKey, PassRules, ServerSet, Signature};
 
@@ -31,6 +31,20 @@ pub fn renew_pass_key(state: &mut dyn Kv, key: PassKey) {
     if let Some(row) = state.get(&table::PASS_RULES) {
         let row = with_key(&row, key);
         state.put(&table::PASS_RULES, row);
+    }
+}
+
+/// A request that has the same effect on a state whose key is hidden, if this one depends on the key.
+pub(crate) fn without_key(tx: &Tx, request: &ProjectRequest) -> Option<ProjectRequest> {
+    match request {
+        ProjectRequest::SetPassKey { replace, .. } => {
+            Some(ProjectRequest::SetPassKey { key: HIDDEN_KEY, replace: *replace })
+        }
+        ProjectRequest::Heard { logs } => {
+            let signed = |log: HeardLog| (log, HIDDEN_KEY.receipt(log.boot, log.durable));
+            Some(ProjectRequest::Heard { logs: receipted(tx, logs.clone()).into_iter().map(signed).collect() })
+        }
+        _ => None,
     }
 }
 
@@ -132,7 +146,8 @@ pub(crate) fn end_if_handed_over(tx: &mut Tx, data: VolumeId) {
 pub(super) fn receipted(tx: &Tx, logs: Vec<(HeardLog, Signature)>) -> Vec<HeardLog> {
     let mut checked = Vec::new();
     for (log, receipt) in logs {
-        let is_valid = rules(tx).is_some_and(|rules| rules.key.is_receipt(log.boot, log.durable, &receipt));
+        let is_valid =
+            tx.pass_rules.as_ref().is_some_and(|rules| rules.key.is_receipt(log.boot, log.durable, &receipt));
         checked.push(if is_valid || planted!("receipt_unchecked") {
             log
         } else {

@@ -154,7 +154,7 @@ pub(super) fn need(request: &MdsRequest) -> Need<'_> {
         CsRemove { .. } | CsExamine { .. } | CsAbandon { .. } | CsReplace { .. } => Need::Admin,
         MdsAdd { .. } | MdsRemove { .. } | MdsReport { .. } | LevelRaise { .. } | ConfigSet { .. } => Need::Admin,
         KvGet { .. } | KvPut { .. } | KvDelete { .. } | KvList { .. } => Need::Admin,
-        StatePage { .. } | Events { .. } | Probe { .. } | Risk(_) => Need::Admin,
+        StatePage { .. } | Events { .. } | Probe { .. } | Risk(_) | Archive(_) => Need::Admin,
     }
 }
 
@@ -281,7 +281,7 @@ fn of_catalog(request: &CatalogRequest) -> Need<'_> {
         Details { .. } | DetailsAndUse { .. } | Templates | TemplateQos => Need::Host,
         Create { name, source, change } => {
             let origin = match source {
-                VolumeSource::Clone(layer) => Need::Snapshot(*layer, Read),
+                VolumeSource::Clone(layer) | VolumeSource::EncryptedClone(layer, _) => Need::Snapshot(*layer, Read),
                 VolumeSource::Empty(_) | VolumeSource::Encrypted(..) => Need::Host,
             };
             Need::All(vec![origin, Need::Name(name.as_deref().unwrap_or_default(), None), Need::Tags(change)])

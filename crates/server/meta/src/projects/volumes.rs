@@ -99,7 +99,7 @@ fn plan_new(
         caller.check_right_in(&project.name, Right::Manage)?;
         check_template(&project, change)?;
         check_machine(&project.name, change)?;
-        if let VolumeSource::Encrypted(_, encryption) = source
+        if let VolumeSource::Encrypted(_, encryption) | VolumeSource::EncryptedClone(_, encryption) = source
             && !project.keys.contains(&encryption.key)
         {
             return Err(MdsError::NotFound(format!("key {} of project `{}`", encryption.key, project.name)));
@@ -107,7 +107,7 @@ fn plan_new(
     }
     let size = match source {
         VolumeSource::Empty(size) | VolumeSource::Encrypted(size, _) => size,
-        VolumeSource::Clone(layer) => layers::layer(tx, layer)?.size,
+        VolumeSource::Clone(layer) | VolumeSource::EncryptedClone(layer, _) => layers::layer(tx, layer)?.size,
     };
     check_quota(tx, &project, size)?;
     Ok(Assignment::New(project.name))

@@ -111,6 +111,7 @@ impl Recovery<'_> {
     /// Excludes the replicas of freed chunks, and notes which ids the new state cannot account for.
     pub(super) fn leave_out_freed(&mut self, old: &BTreeMap<Place, Chunk>, places: &mut BTreeMap<Place, Claims<'_>>) {
         let recovered_since = is_recovered_since(old, places);
+        self.report.shows_later_changes |= recovered_since;
         let later = version_after(self.past.recovered);
         for (place, claims) in places {
             let (volume, index) = *place;

@@ -8,6 +8,7 @@ use crate::since;
 use crate::storage::keys;
 use crate::storage::record::Policy;
 use cairn_types::{InodeId, Redundancy, Timestamp, VolumeId};
+use cairn_wire::mds::archive::{ARCHIVE_BIT, is_archive};
 use cairn_wire::mds::small_files::TreeId;
 use cairn_wire::mds::small_files::{PACK_BIT, StorageClass, is_pack};
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,7 @@ pub(super) fn number_of(id: u64) -> u64 {
     match TreeId::of_pack(VolumeId(id)) {
         Some(tree) => id - tree.pack(0).0,
         None if is_pack(VolumeId(id)) => id % PACK_BIT,
+        None if is_archive(VolumeId(id)) => id % ARCHIVE_BIT,
         None => id,
     }
 }

@@ -92,6 +92,8 @@ pub struct Options {
     pub removed: BTreeSet<CsId>,
     /// The records that were found in packs.
     pub records: Vec<super::FoundRecord>,
+    /// The highest log index that the chunk servers show. The new log begins above it.
+    pub last_index: u64,
     /// The time of the recovery.
     pub wall_ns: Timestamp,
 }
@@ -326,8 +328,15 @@ pub struct Report {
     pub mds: MdsId,
     /// Log index of the new state.
     pub index: u64,
-    /// Names and attributes came from a backup.
+    /// Names and attributes came from an old state: a backup, a surviving server or the log archive.
     pub from_backup: bool,
+    /// The time of the last entry in that state.
+    pub as_of_ns: Option<Timestamp>,
+    /// The chunk servers show a server or a recovery that the old state does not know.
+    #[serde(skip)]
+    pub shows_later_changes: bool,
+    /// The names given to block volumes that are newer than the old state. Each may have had the name of an old one.
+    pub new_volumes: Vec<String>,
     /// Files and directories, the root and what was made for the recovery included.
     pub inodes: u64,
     pub block_volumes: u64,
@@ -371,9 +380,12 @@ pub struct Report {
 impl Report {
     /// True if the volume may have lost data. What was written since the backup may be on a server that was not read.
     pub fn may_lack_data(&self, volume: VolumeId) -> bool {
-        let is_unread =
-            |problem: &Problem| matches!(problem, Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. });
-        self.incomplete.contains(&volume) || self.problems.iter().any(is_unread)
+        self.incomplete.contains(&volume) || !self.has_read_all_servers()
+    }
+
+    /// True unless a chunk server is known to be missing, or a part of its listing was ignored.
+    pub fn has_read_all_servers(&self) -> bool {
+        !self.problems.iter().any(|it| matches!(it, Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. }))
     }
 
     /// What the recovered cluster may return wrongly although nothing is missing, each as a clause.
@@ -420,7 +432,7 @@ const SINCE: &str = "changes to names, attributes and parameters since the backu
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let source = if self.from_backup { "a backup and" } else { "no backup, only" };
+        let source = if self.from_backup { "its old state and" } else { "no backup, only" };
         writeln!(f, "Metadata of cluster {} from {source} {} chunk servers:", self.cluster, self.servers.len())?;
         for (cs, repository, copies) in &self.servers {
             writeln!(f, "  {cs:<9} {copies:>9} replicas  {}", escape(repository))?;

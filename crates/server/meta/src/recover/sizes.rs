@@ -2,12 +2,21 @@
 
 use super::{RecoverError, Recovery};
 use crate::volume::kinds::{Kind, kind_of};
-use cairn_types::{BLOCK_SIZE_U64, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use std::collections::BTreeSet;
 
 impl Recovery<'_> {
+    /// Reports the users' block volumes whose ids the old state had not given out.
+    pub(super) fn report_new_volumes(&mut self, next_id: u64) {
+        let is_of_service = |volume: VolumeId| {
+            self.meta.tx.inode(InodeId(volume.0)).is_ok_and(|inode| kind_of(inode.lease.epoch) == Kind::Service)
+        };
+        let new = self.report.nameless.iter().filter(|it| it.block_volume && it.volume.0 >= next_id);
+        self.report.new_volumes = new.filter(|it| !is_of_service(it.volume)).map(|it| it.name.clone()).collect();
+    }
+
     /// Gives volumes the sizes that the operator has named, and reports those that evidently need one.
     pub(super) fn settle_sizes(&mut self) -> Result<(), RecoverError> {
         let nameless: BTreeSet<VolumeId> = self.report.nameless.iter().map(|it| it.volume).collect();

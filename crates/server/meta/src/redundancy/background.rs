@@ -97,6 +97,7 @@ impl Meta {
         crate::monitor::audit_log::tick(&mut self.tx);
         self.session_handler().clear_sessions();
         self.layers().clear_abandoned();
+        self.run_archive();
         self.sweeps().run_sweeps(if budget.is_held { 0 } else { chunks });
         self.stripes().run_stripes();
         self.namespace().run_garbage(chunks);

@@ -19,4 +19,6 @@ pub(crate) struct Upkeep {
     /// Where the orders to chunk servers are.
     pub orders: OrderIndex,
     pub census: Census,
+    /// It mirrors [`crate::storage::keys::ARCHIVE`].
+    pub archive: Option<crate::archive::Archive>,
 }

@@ -193,6 +193,8 @@ pub const COLOCATED: u8 = b'~';
 pub const LOST_WRITES: u8 = b'`';
 /// The last trusted wall-clock time: one record.
 pub const CLOCK_ANCHOR: u8 = b'{';
+/// The volume of the log archive: one record.
+pub const ARCHIVE: u8 = 0x01;
 
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {
     [&one(SNAPSHOT, volume.0), name.as_bytes()].concat()

@@ -136,4 +136,5 @@ records! {
     // With the time of its report.
     (LostWrites, u64),
     FailingPaths,
+    crate::archive::Archive,
 }

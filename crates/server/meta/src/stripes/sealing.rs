@@ -178,7 +178,8 @@ pub(super) fn sole_reader(tx: &Tx, id: LayerId, layer: &Layer) -> Option<(LayerI
     let is_unnamed =
         layer.snapshot.is_none() && layer.state == LayerState::Frozen && files::pinned_size(tx, id).is_none();
     let [child] = layers::children(tx, id, 2)[..] else { return None };
-    Some((child, layers::layer(tx, child).ok().filter(|child| is_unnamed && child.state.cursor().is_none())?))
+    let is_reader = |child: &Layer| is_unnamed && child.state.cursor().is_none() && child.marker == layer.marker;
+    Some((child, layers::layer(tx, child).ok().filter(is_reader)?))
 }
 
 /// The volume whose sealing job has this layer in a run.

@@ -139,6 +139,15 @@ impl VolumeHandler<'_> {
             VolumeSource::Empty(size) | VolumeSource::Encrypted(size, _) => {
                 (size, self.tx.inode(InodeId::ROOT)?.policy, None)
             }
+            VolumeSource::EncryptedClone(id, _) => {
+                let snapshot = snapshots::frozen_snapshot(self.tx, id)?;
+                if Encryption::of_marker(&snapshot.marker).is_some() {
+                    return Err(MdsError::Refused("a clone of an encrypted snapshot has its key".into()));
+                }
+                // Ciphertext does not compress.
+                let (scheme, _) = Encoding::attributes(layers::extras(self.tx, snapshot.volume).encoding);
+                (snapshot.size, layers::data_inode(self.tx, &self.sessions, snapshot.data).policy, scheme)
+            }
             VolumeSource::Clone(id) => {
                 let snapshot = snapshots::frozen_snapshot(self.tx, id)?;
                 (
@@ -151,7 +160,7 @@ impl VolumeHandler<'_> {
         check_size(size)?;
         let is_encrypted = match source {
             VolumeSource::Empty(_) => false,
-            VolumeSource::Encrypted(..) => true,
+            VolumeSource::Encrypted(..) | VolumeSource::EncryptedClone(..) => true,
             VolumeSource::Clone(id) => Encryption::of_marker(&layers::layer(self.tx, id)?.marker).is_some(),
         };
         let extras = VolumeExtras { encoding, ..Default::default() };
@@ -159,7 +168,9 @@ impl VolumeHandler<'_> {
         if policy.form(extras.encoding) != base.form(encoding) {
             sealing::check_form(self.tx, &self.fleet, policy.form(extras.encoding), size)?;
         }
-        if matches!(source, VolumeSource::Clone(_)) && policy.chunk_shift != base.chunk_shift {
+        if matches!(source, VolumeSource::Clone(_) | VolumeSource::EncryptedClone(..))
+            && policy.chunk_shift != base.chunk_shift
+        {
             return Err(MdsError::Refused("a clone has the chunk size of its snapshot".into()));
         }
         let name = name.unwrap_or_else(|| global_id(self.tx, self.tx.globals.next_inode).to_string());
@@ -171,6 +182,9 @@ impl VolumeHandler<'_> {
         match source {
             VolumeSource::Empty(_) => {}
             VolumeSource::Clone(parent) => self.layers().new_head(volume, parent),
+            VolumeSource::EncryptedClone(parent, encryption) => {
+                self.layers().new_encrypted_head(volume, parent, encryption.marker())
+            }
             VolumeSource::Encrypted(_, encryption) => self.layers().new_root(volume, &inode, encryption.marker()),
         }
         Ok(MdsReply::Volume(catalog::volume_info(self.tx, &self.sessions, volume, &inode)))

@@ -23,6 +23,7 @@ pub fn options() -> Options {
         redundancy: None,
         block_volumes: BTreeSet::new(),
         all_block_volumes: false,
+        last_index: 0,
         sizes: Default::default(),
         records: Vec::new(),
         removed: BTreeSet::new(),

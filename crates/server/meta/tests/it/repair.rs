@@ -264,7 +264,11 @@ impl Cluster {
                 let lost = self.lacking.contains(&(cs, chunk)).then_some(3);
                 done(chunk, version, OrderKind::Check, None).map(|done| OrderDone { lost, ..done })
             }
-            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => None,
+            CsOrder::VerifyRate { .. }
+            | CsOrder::Level(_)
+            | CsOrder::Fence(_)
+            | CsOrder::KeepOwn { .. }
+            | CsOrder::ArchiveNeeds { .. } => None,
         }
     }
 

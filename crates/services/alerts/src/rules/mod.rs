@@ -246,6 +246,8 @@ pub static RULES: &[Rule] = &[
         "A metadata server is low on disk space. Critical if no majority has free space."),
     rule("metadata-writes-lost", &[Warning, Critical], 0, Check::State(risks::lost_writes),
         "A metadata server has lost acknowledged writes within the last 7 days. Critical for a majority."),
+    rule("log-archive-behind", &[Warning], 30, Check::State(risks::log_archive),
+        "The log archive lacks changes of the metadata that are over 10 seconds old."),
     rule("disk-errors", &[Warning, Critical], 5, Check::State(servers::disk_errors),
         "A chunk server has a disk flag. Critical for any flag but a checksum error."),
     rule("drive-failing", &[Warning], 5, Check::State(drives::failing),

@@ -41,6 +41,18 @@ pub(super) fn slow_chunks(view: &View) -> Vec<Condition> {
     Condition::of_cluster(format!("Fast replicas of {chunks} are missing"), finding)
 }
 
+pub(super) fn log_archive(view: &View) -> Vec<Condition> {
+    if view.log_archive.lag_seconds < cairn_wire::mds::archive::LAG_MAX.as_secs() {
+        return Vec::new();
+    }
+    let cause = "No agent writes the archive of the metadata log, or the cluster has no space for its next base.";
+    let effect = "After a loss of all metadata servers, the changes of this time would be lost too.";
+    let finding = Finding::new(Warning, cause, effect)
+        .run("cairn agent show log-archive", "See whether an agent runs, and what fails")
+        .run("cairn metadata backup FILE", "Save the metadata meanwhile");
+    Condition::of_cluster("The log archive is behind", finding)
+}
+
 pub(super) fn lost_writes(view: &View) -> Vec<Condition> {
     let recent_loss = |mds: &MdsInfo| {
         let (_, nanos) = view.risks.lost_writes.iter().find(|(id, _)| *id == mds.mds)?;

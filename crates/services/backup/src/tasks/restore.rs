@@ -186,7 +186,8 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
     // `none` is needed only against a setting that the volume would inherit.
     let compression = (is_compressed || inherits_compression).then_some(Compression::when(is_compressed));
     change.tags = wanted.with_compression(compression).to_tags();
-    Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)
+    Ok(inheritance::create_for_copy(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change)
+        .await?)
 }
 
 async fn arrive(attempt: &Attempt, manifest: &Manifest, checkpoint: &mut Checkpoint) -> Result<()> {

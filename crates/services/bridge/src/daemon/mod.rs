@@ -16,6 +16,7 @@ mod mover;
 mod naming;
 mod promote;
 mod reconcile;
+mod recovered_moves;
 mod recovered_roles;
 mod replicas;
 mod rounds;

@@ -15,7 +15,7 @@ use crate::tracked::{Role, Tracked};
 use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::locks::Mark;
 use cairn_admin::transfer::changed_size;
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, trash};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
 use cairn_records::volumes::reservations_key;
@@ -52,7 +52,8 @@ impl Bridge {
             return Ok(());
         };
         let attempt = async {
-            let Some(mut tracked) = optional(self.site.tracked_by_id(volume).await)? else {
+            let found = optional(self.site.tracked_by_id(volume).await)?;
+            let Some(mut tracked) = found.filter(|it| !trash::holds(volume, &it.name)) else {
                 return self.end_without_volume(&record).await;
             };
             let peer = self.site.peer(&record.fingerprint).await?;
@@ -205,6 +206,8 @@ impl Bridge {
         self.end_loan(volume).await?;
         match store.get::<Mark>(&kept_key(volume)).await? {
             Some(_) => self.clear(volume).await?,
+            // The destination may yet lose its record of the switch, in a recovery of its metadata.
+            None if trash::put_moved(&self.site.local, volume).await? => {}
             None => self.delete(&tracked).await?,
         }
         self.end_move(volume, MoveState::Done, Batch::new()).await

@@ -64,7 +64,7 @@ impl Bridge {
                 let export = Export::of(&tracked, &peer.fingerprint, false);
                 batch = batch.put(export.key(), &export);
             }
-            self.unlock(&mut inherited, &mut tracked, &newest, None).await?;
+            self.unlock(&mut inherited, &mut tracked, Some(&newest), None).await?;
             tracked.taken_at = Some(volume.snapshot.clone());
             tracked.arrived = volume.baseline.zip(Some(site.baseline(id).await?));
             moved.extend(is_move.then_some(id));
@@ -111,7 +111,7 @@ impl Bridge {
                 tracked.role = Role::Primary;
             }
             // The error makes the bridge ask the other side at once, and until it answers.
-            self.unlock(&mut inherited, tracked, point, Some("the failover was forced".to_owned())).await?;
+            self.unlock(&mut inherited, tracked, Some(point), Some("the failover was forced".to_owned())).await?;
             tracked.forked_at = Some(point.label.id.to_string());
             report.push(Switched {
                 volume: tracked.name.clone(),
@@ -146,12 +146,12 @@ impl Bridge {
         Ok(())
     }
 
-    /// Makes the record that of a primary. A replica is from then on sent to its former source.
+    /// Makes the record that of a primary. A replica is from then on sent to its former source, starting at `point`.
     pub(super) async fn unlock(
         &self,
         inherited: &mut Inheritance,
         tracked: &mut Tracked,
-        point: &SnapshotInfo,
+        point: Option<&SnapshotInfo>,
         error: Option<String>,
     ) -> Result<()> {
         if let Some(limits) = tracked.limits.take() {
@@ -163,7 +163,7 @@ impl Bridge {
             volumes::set(&self.site.cluster, tracked.id(), VolumeChange { template: None, settings, tags }).await?;
         }
         let mut has_source = false;
-        if let Role::Replica { peer } = &tracked.role {
+        if let (Role::Replica { peer }, Some(point)) = (&tracked.role, point) {
             has_source = self.site.store.get::<Peer>(&crate::peers::peer_key(peer)).await?.is_some();
             Box::pin(self.inherit(inherited, tracked, Label::from(&point.label), error)).await?;
             // The time orders two failovers that know nothing of each other.

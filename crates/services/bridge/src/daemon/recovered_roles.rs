@@ -91,6 +91,10 @@ impl Bridge {
     pub(super) async fn recover_role(&self, volume: VolumeId) -> Result<()> {
         let (site, Some(claim)) = (&self.site, self.claims.try_take(volume)) else { return Ok(()) };
         let tracked = site.tracked_by_id(volume).await?;
+        if let (true, Role::Remote { peer, .. }) = (tracked.is_recovered, tracked.role.clone()) {
+            let asked = timeout(ANSWER_TIME_MAX, claim.yielding(self.recover_move(&peer, tracked))).await;
+            return asked.unwrap_or_else(|_| Err(unavailable(RECOVERED)));
+        }
         let was_primary = tracked.role == Role::Primary;
         if !tracked.is_recovered || !(was_primary || matches!(tracked.role, Role::Replica { .. })) {
             return Ok(());
@@ -154,7 +158,7 @@ impl Bridge {
         self.forget_rivals(sent).await?;
         if tracked.role != Role::Primary {
             let point = ours.last().ok_or_else(|| unavailable("it has no recovery point"))?;
-            self.unlock(&mut inherited, &mut tracked, point, Some(UNLOCKED.to_owned())).await?;
+            self.unlock(&mut inherited, &mut tracked, Some(point), Some(UNLOCKED.to_owned())).await?;
         }
         // This is no new failover, so it must not outrank one in a cluster that the backup does not know.
         tracked.generation = known.max(Some(generation).filter(|it| *it > 0));

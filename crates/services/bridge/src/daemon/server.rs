@@ -123,6 +123,7 @@ impl Bridge {
             }
             Request::Prepare { volume, purpose } => self.prepare(peer, &volume, purpose).await.map(Reply::Volume),
             Request::Inspect { global_id } => self.inspect(peer, &global_id).await.map(Reply::Volume),
+            Request::HasMoved { global_id } => self.has_moved_to(peer, &global_id).await.map(Reply::Moved),
             Request::Receive { global_id, snapshot, base, size } => {
                 self.receive(peer, link, &global_id, snapshot, size, base).await.map(done)
             }

@@ -275,6 +275,12 @@ impl Bridge {
     }
 
     async fn forced_failover(&self, order: &Failover, scope: Scope) -> Result<Vec<Switched>> {
+        if let [name] = &order.volumes[..]
+            && let stand_in @ Tracked { role: Role::Remote { .. }, is_recovered: true, .. } =
+                self.site.tracked_by_name(name).await?
+        {
+            return Ok(vec![self.force_stand_in(stand_in).await?]);
+        }
         let mut groups = with_groups(&self.site, &order.volumes, order.alone).await?;
         // The check below names the disks that this leaves out.
         for group in groups.iter_mut().filter(|group| group[0].source().is_some()) {

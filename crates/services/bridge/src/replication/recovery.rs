@@ -182,7 +182,7 @@ async fn clone_all(site: &Site, points: &[SnapshotInfo], suffix: &str) -> Result
     let mut clones = Vec::new();
     for point in points {
         let volume = format!("{}{suffix}", point.volume_name);
-        volumes::clone(&site.cluster, Some(volume.clone()), point, VolumeChange::default()).await?;
+        volumes::clone(&site.local, Some(volume.clone()), point, None, VolumeChange::default()).await?;
         let tested = LastTest { tested_ns: wall_ns(), point: point.label.name.clone() };
         site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
         let point_ns = point.label.created_ns;

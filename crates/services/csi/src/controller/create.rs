@@ -173,18 +173,21 @@ impl Controller {
         needs.check_clone(fs_type.as_deref(), was_in_use)?;
         change.tags.extend(fs_type.map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it))));
         let wanted = match &origin.encryption_key {
-            Some(own) => key.filter(|key| key != inheritance::NO_KEY).or(Some(own.clone())),
+            Some(_) => key.filter(|key| key != inheritance::NO_KEY),
             None => self.wanted_key(key).await?,
         };
-        if let Some(key) = wanted
-            && origin.encryption_key != Some(self.usable_key(&key).await?)
-        {
+        let wanted = match wanted {
+            Some(key) => Some(self.usable_key(&key).await?),
+            None => None,
+        };
+        if let Some(key) = wanted.as_ref().filter(|key| origin.encryption_key.as_ref().is_some_and(|own| own != *key)) {
             return Err(Error::invalid(format!(
-                "a clone is encrypted as its source is, and that does not have key {key}; use a class whose \
-                 `encryption` is that of the source, or `none`"
+                "a clone of an encrypted source has its key, and not {key}; use a class whose `encryption` is that of \
+                 the source, or `none`"
             )));
         }
-        Ok(volumes::clone(&self.local.cluster, Some(name.to_owned()), &snapshot, change).await?)
+        let plain = origin.encryption_key.is_none().then_some(inheritance::NO_KEY);
+        Ok(volumes::clone(&self.local, Some(name.to_owned()), &snapshot, wanted.as_deref().or(plain), change).await?)
     }
 
     async fn report_created(&self, name: &str, id: VolumeId) -> VolumeId {

@@ -11,6 +11,7 @@ use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::Caller;
 use cairn_admin::audit::{Audit, Outcome};
+use cairn_admin::log_archive::{self, LogArchive};
 use cairn_admin::upgrade::{self, UpgradeStatus};
 use cairn_backup::metadata_file::{self, WriteMetadataError};
 use cairn_hosts::report::{self, Report};
@@ -36,6 +37,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(finalize_upgrade = Nothing))
         .routes(routes!(download_support_bundle = Nothing))
         .routes(routes!(download_metadata_backup = Nothing))
+        .routes(routes!(get_log_archive = Nothing))
 }
 
 /// The bytes of a file.
@@ -108,6 +110,12 @@ async fn download_metadata_backup(
         tracing::warn!("the cluster has not recorded a backup of its metadata, and may raise an alert");
     }
     download.send(&app, &format!("{}-{}.cairn", stat.name, today()), "application/octet-stream").await
+}
+
+/// Shows whether the archive of the metadata log on the chunk servers is current.
+#[utoipa::path(get, path = "/metadata-archive", tag = "cluster", responses((status = 200, body = LogArchive)))]
+async fn get_log_archive(_: Viewer, app: App) -> ApiResult<Json<LogArchive>> {
+    app.run(async |local| log_archive::status(&local.client).await).await.map(Json)
 }
 
 fn today() -> String {

@@ -232,20 +232,15 @@ async fn create_volume(
     let snapshot = new.snapshot;
     let key = new.encryption_key;
     let is_placing = is_placing(&scope, &change);
-    if key.is_some() && snapshot.is_some() {
-        return Err(Problem::invalid("a clone is encrypted as its snapshot is; leave out `encryption_key`"));
-    }
     let created = app.run(async move |local| {
+        if let Some(key) = &key {
+            scope.check_key(&local, key).await?;
+        }
         let (volume, warnings) = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
-            (Some(size), None) => {
-                if let Some(key) = &key {
-                    scope.check_key(&local, key).await?;
-                }
-                (inheritance::create(&local, name, size, key.as_deref(), change).await?, Vec::new())
-            }
+            (Some(size), None) => (inheritance::create(&local, name, size, key.as_deref(), change).await?, Vec::new()),
             (None, Some(Some((origin, snapshot)))) => {
                 let snapshot = snapshots::find(&local.cluster, &scope, origin, snapshot).await?;
-                let clone = volumes::clone(&local.cluster, name, &snapshot, change).await?;
+                let clone = volumes::clone(&local, name, &snapshot, key.as_deref(), change).await?;
                 let warnings = volumes::clone_warnings(&local, &snapshot, clone).await;
                 (clone, warnings.map_err(|error| Error::Partial(error.into()))?)
             }

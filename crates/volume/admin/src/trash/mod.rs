@@ -173,14 +173,34 @@ async fn check_trashable(local: &Local, info: &VolumeInfo) -> Result<()> {
 /// Moves a volume with its snapshots to the trash, for the time of a [`Plan::Trash`].
 #[boxed]
 pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Result<()> {
+    let choice = Choice { trash: Some(true), retention_seconds: Some(retention_seconds) };
+    // Check again, since the user may have taken long to confirm.
+    enter(local, volume, retention_seconds, async |info| plan(local, info, choice).await.map(drop)).await
+}
+
+/// Moves what a move has left of a volume to the trash, as a locked copy. Returns false if deletions skip the trash.
+#[boxed]
+pub async fn put_moved(local: &Local, volume: VolumeId) -> Result<bool> {
+    let settings = Settings::read(local).await?;
+    if settings.is_default {
+        enter(local, volume, settings.retention_seconds, async |_| Ok(())).await?;
+    }
+    Ok(settings.is_default)
+}
+
+async fn enter(
+    local: &Local,
+    volume: VolumeId,
+    retention_seconds: u64,
+    check: impl AsyncFnOnce(&VolumeInfo) -> Result<()>,
+) -> Result<()> {
     let cluster = &local.cluster;
     let store = store(local);
     let key = key(volume);
     // Read the record before the volume, so that the commit fails if the volume has entered the trash since.
     let left_over = store.get::<TrashRecord>(&key).await?;
-    // Check again, since the user may have taken long to confirm.
     let info = cluster.volume(&volume.0.to_string()).await?;
-    plan(local, &info, Choice { trash: Some(true), retention_seconds: Some(retention_seconds) }).await?;
+    check(&info).await?;
     let now = local.clock().await?.creation_time();
     let record = TrashRecord {
         name: info.name.clone(),

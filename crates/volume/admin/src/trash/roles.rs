@@ -9,22 +9,22 @@ use cairn_records::tracked::{self, Role, Tracked};
 use cairn_service::{Batch, Error::Conflict, Store};
 use cairn_types::VolumeId;
 
-/// Moves the role of a replica in the trash into its record there. It can be repeated.
+/// Moves the role of a replica in the trash into its record there, and ends that of a volume that has moved away. It
+/// can be repeated.
 #[boxed]
 pub async fn set_role_aside(store: &Store, volume: VolumeId) -> Result<()> {
     loop {
         let Some(stored) = store.get::<TrashRecord>(&key(volume)).await? else { return Ok(()) };
         let tracked = tracked::get(store, volume).await?;
-        let Some(replica) = tracked.filter(|tracked| matches!(tracked.role, Role::Replica { .. })) else {
-            return Ok(());
-        };
+        let Some(replica) = tracked.filter(|tracked| tracked.source().is_some()) else { return Ok(()) };
         let batch = Batch::new()
             .expect(key(volume), stored.revision)
             .expect(tracked::key(volume), replica.revision)
             .delete(tracked::key(volume))
             .delete(replica.alias_key())
-            .delete(transfer::progress_key(volume))
-            .put(key(volume), &TrashRecord { replica: Some(replica), ..stored.value });
+            .delete(transfer::progress_key(volume));
+        let replica = Some(replica).filter(|it| matches!(it.role, Role::Replica { .. }));
+        let batch = batch.put(key(volume), &TrashRecord { replica, ..stored.value });
         match store.commit(batch).await {
             Err(Conflict { .. }) => {}
             committed => return Ok(committed.map(drop)?),

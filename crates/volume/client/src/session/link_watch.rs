@@ -21,6 +21,7 @@ const DOUBTED_CONNECT_MAX: Duration = Duration::from_millis(400);
 impl Pending {
     fn is_feed(&self) -> bool {
         matches!(self.request, MdsRequest::Service(ServiceRequest::Changes { .. } | ServiceRequest::Watch { .. }))
+            || matches!(self.request, MdsRequest::Archive(cairn_wire::mds::archive::ArchiveRequest::Entries { .. }))
     }
 }
 

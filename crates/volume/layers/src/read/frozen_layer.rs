@@ -56,6 +56,8 @@ pub(crate) struct FrozenLayer {
     sealed: Option<Sealed>,
     /// Present while the layer arrives.
     missing: Option<Box<Missing>>,
+    /// Present for a plain layer that is read through an encrypted clone.
+    conversion: Option<Box<super::plain_origin::Conversion>>,
 }
 
 impl FrozenLayer {
@@ -65,6 +67,7 @@ impl FrozenLayer {
                 Sealed::new(ShardReader::new(cluster, info.data, sealed, chunk_size, cancel), sealed.blocks)
             }),
             missing: Missing::of(cluster, &info, cancel).map(Box::new),
+            conversion: info.plain_origin.map(super::plain_origin::Conversion::new).map(Box::new),
             cluster: cluster.clone(),
             info,
             chunk_blocks: chunk_size / BLOCK_SIZE_U64,
@@ -182,10 +185,15 @@ impl FrozenLayer {
 
     /// The stored blocks of a run within one aligned piece.
     pub(crate) async fn read(&self, blocks: Blocks) -> Result<Buf, Error> {
-        match (&self.sealed, self.missing_in(&blocks)) {
-            (Some(sealed), _) => Box::pin(sealed.read(self, blocks, self.cluster.backend().workers())).await,
-            (None, Some((missing, part))) => Box::pin(self.read_arriving(blocks, missing, part)).await,
-            (None, None) => self.read_replicated(blocks).await,
+        let first = blocks.start;
+        let stored = match (&self.sealed, self.missing_in(&blocks)) {
+            (Some(sealed), _) => Box::pin(sealed.read(self, blocks, self.cluster.backend().workers())).await?,
+            (None, Some((missing, part))) => Box::pin(self.read_arriving(blocks, missing, part)).await?,
+            (None, None) => self.read_replicated(blocks).await?,
+        };
+        match &self.conversion {
+            Some(conversion) => Box::pin(conversion.apply(&self.cluster, first, &stored)).await,
+            None => Ok(stored),
         }
     }
 

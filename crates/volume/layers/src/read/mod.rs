@@ -4,6 +4,7 @@ mod cache;
 mod frozen_layer;
 mod frozen_stack;
 mod missing;
+mod plain_origin;
 mod sealed;
 mod shards;
 mod view;

@@ -78,14 +78,14 @@ impl Shared {
     /// Turns whole blocks, from block `first` on, into what is stored.
     pub(super) fn encrypt(&self, first: u64, data: Buf) -> Buf {
         let Some(Some(cipher)) = self.cipher.get() else { return data };
-        transform(self.cluster.backend().workers(), cipher, Xts::encrypt, first, &data)
+        transform(self.cluster.backend().workers(), cipher, Xts::encrypt, first, &data).freeze()
     }
 
     /// The inverse of [`Shared::encrypt`], for consecutive pieces of whole blocks.
     pub(super) fn decrypt(&self, mut first: u64, pieces: &mut [Buf]) {
         let Some(Some(cipher)) = self.cipher.get() else { return };
         for piece in pieces {
-            *piece = transform(self.cluster.backend().workers(), cipher, Xts::decrypt, first, piece);
+            *piece = transform(self.cluster.backend().workers(), cipher, Xts::decrypt, first, piece).freeze();
             first += (piece.len() / BLOCK_SIZE) as u64;
         }
     }
@@ -95,13 +95,13 @@ impl Shared {
 type Direction = fn(&Xts, u64, &[u8], &mut [u8]);
 
 /// Applies the cipher to whole blocks, from block `first` on.
-fn transform(workers: Workers, cipher: &Xts, direction: Direction, first: u64, input: &[u8]) -> Buf {
+pub(crate) fn transform(workers: Workers, cipher: &Xts, direction: Direction, first: u64, input: &[u8]) -> BufMut {
     let mut output = BufMut::recycled(input.len());
     let pieces = input.chunks(PIECE_BLOCKS * BLOCK_SIZE).zip(output.chunks_mut(PIECE_BLOCKS * BLOCK_SIZE));
     workers.for_each(pieces.enumerate(), |(index, (input, output))| {
         direction(cipher, first + (index * PIECE_BLOCKS) as u64, input, output);
     });
-    output.freeze()
+    output
 }
 
 #[cfg(test)]

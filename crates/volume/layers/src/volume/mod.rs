@@ -4,7 +4,7 @@
 //! straight to the client; on a layered one it takes a range lock and runs as a task ([`ops`]). A second task follows
 //! the metadata and carries out cuts ([`upkeep`]).
 
-mod cipher;
+pub(crate) mod cipher;
 mod continuity;
 mod file;
 mod gate;

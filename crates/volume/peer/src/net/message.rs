@@ -239,6 +239,10 @@ pub enum Request {
     HasArrived {
         global_id: String,
     },
+    /// Asks whether a move to the caller has switched. The caller's metadata was recovered from before that.
+    HasMoved {
+        global_id: String,
+    },
 }
 
 /// Work that must not overlap with the bridge's own.
@@ -305,6 +309,7 @@ pub enum Reply {
     Extents(Vec<(u64, u64, bool)>),
     /// The bytes that were asked for cannot be read.
     Damaged(String),
+    Moved(bool),
 }
 
 /// The content of a reply of the expected kind.

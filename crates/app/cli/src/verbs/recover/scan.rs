@@ -10,6 +10,8 @@ use cairn_meta::recover::{FoundHeader, FoundRecord, FoundStart, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
 use cairn_types::Timestamp;
+use cairn_wire::mds::archive::is_archive;
+use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -17,7 +19,7 @@ use std::path::Path;
 /// First bytes of a file of listings. One byte with the version follows.
 const MAGIC: [u8; 7] = *b"CAIRNSC";
 /// The version that is written.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// Versions that are read. The lower bound never moves.
 const VERSIONS_READ: RangeInclusive<u8> = 1..=VERSION;
 /// Memory for the index of a store.
@@ -37,16 +39,29 @@ pub struct Scanned {
     pub listings: Vec<Listing>,
     pub headers: Vec<FoundHeader>,
     pub records: Vec<FoundRecord>,
+    pub archive: FoundArchive,
+}
+
+/// What the chunk servers have of log archives.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundArchive {
+    pub frames: Vec<Vec<u8>>,
+    /// The highest log index that a server was told to be overdue.
+    pub needs: u64,
 }
 
 /// Joins what was found in several places.
 pub fn join(parts: Vec<Scanned>) -> Scanned {
     let mut all = Scanned::default();
-    for Scanned { listings, headers, records } in parts {
+    for Scanned { listings, headers, records, archive } in parts {
         all.listings.extend(listings);
         all.headers.extend(headers);
         all.records.extend(records);
+        all.archive.frames.extend(archive.frames);
+        all.archive.needs = all.archive.needs.max(archive.needs);
     }
+    all.archive.frames.sort_unstable();
+    all.archive.frames.dedup();
     all.records.sort_unstable();
     all.records.dedup();
     all
@@ -87,15 +102,21 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; create it again") };
     let mut starts = Vec::<Option<FoundStart>>::new();
+    let mut archive = FoundArchive::default();
     let (name, (mut listings, headers, records)): (String, (Vec<Listing>, _, _)) = match version {
         1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new(), Vec::new())))?,
         2 => {
             cairn_wire::decode("listing", body).map(|(name, listings, headers)| (name, (listings, headers, vec![])))?
         }
         3 => cairn_wire::decode("listing", body)?,
-        _ => {
+        4 => {
             let contents;
             (contents, starts) = cairn_wire::decode("listing", body)?;
+            contents
+        }
+        _ => {
+            let contents;
+            (contents, starts, archive) = cairn_wire::decode("listing", body)?;
             contents
         }
     };
@@ -105,7 +126,10 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     if name != cluster_name {
         bail!("it belongs to cluster {name}, not {cluster_name}");
     }
-    Ok(Scanned { listings, headers, records })
+    if archive.needs >= 1 << 62 {
+        bail!("it has an impossible log index; create it again");
+    }
+    Ok(Scanned { listings, headers, records, archive })
 }
 
 /// The bytes of a file of listings.
@@ -115,11 +139,14 @@ pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
 
 /// As [`to_file`], with all that was found. The file has the lowest version that can hold it.
 pub fn encode(cluster_name: &str, scanned: &Scanned) -> Vec<u8> {
-    let Scanned { listings, headers, records } = scanned;
+    let Scanned { listings, headers, records, archive } = scanned;
     let starts = Vec::from_iter(listings.iter().map(|listing| listing.start));
     let (version, body) = match (&headers[..], &records[..]) {
+        _ if *archive != FoundArchive::default() => {
+            (VERSION, cairn_wire::encode(&(cluster_name, listings, headers, records, starts, archive)))
+        }
         _ if starts.iter().any(Option::is_some) => {
-            (VERSION, cairn_wire::encode(&(cluster_name, listings, headers, records, starts)))
+            (4, cairn_wire::encode(&(cluster_name, listings, headers, records, starts)))
         }
         ([], []) => (1, cairn_wire::encode(&(cluster_name, listings))),
         (_, []) => (2, cairn_wire::encode(&(cluster_name, listings, headers))),
@@ -199,7 +226,11 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         store.note_lost_journal(remains);
     }
     let mut records = Vec::new();
-    let mut on_pack = |pack, bytes: &[u8]| {
+    let mut archive = FoundArchive { frames: Vec::new(), needs: repository.archive_needs()? };
+    let mut on_content = |pack, bytes: &[u8]| {
+        if is_archive(pack) {
+            return archive.frames.extend(cairn_archive::frames_in(pack, bytes));
+        }
         let found = cairn_layers::packs::record::decode_all(bytes, pack);
         records.extend(found.map(|(file, pointer)| FoundRecord {
             file,
@@ -208,7 +239,7 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
             offset: pointer.offset,
         }));
     };
-    let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request), Some(&mut on_pack))
+    let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request), Some(&mut on_content))
         .with_context(|| format!("read the store in {}", dir.display()))?;
     let repository = std::fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
     let listing = Listing {
@@ -227,7 +258,7 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         mentioned: held.mentioned,
         disks,
     };
-    Ok(Scanned { listings: vec![listing], headers, records })
+    Ok(Scanned { listings: vec![listing], headers, records, archive })
 }
 
 #[cfg(test)]
@@ -248,6 +279,15 @@ mod tests {
                 offset: 8
             }]
         );
+        assert_eq!(encode("c", &scanned), file);
+    }
+
+    #[test]
+    fn a_file_of_version_5_has_the_frames_of_the_archive() {
+        let body = [1, b'c', 0, 0, 0, 0, 1, 2, 8, 9, 77];
+        let file = [&b"CAIRNSC\x05"[..], &crc64(&body).to_le_bytes(), &body].concat();
+        let scanned = decode(&file, "c").unwrap();
+        assert_eq!(scanned.archive, FoundArchive { frames: vec![vec![8, 9]], needs: 77 });
         assert_eq!(encode("c", &scanned), file);
     }
 

@@ -62,6 +62,7 @@ requests! {
     }
     Stat -> Box<ClusterStat> { MdsReply::Stat(stat) => stat }
     Topology -> Servers { MdsReply::Topology { mds, cs, .. } => Servers { mds, cs } }
+    MdsTopology -> Servers { MdsReply::Topology { mds, cs, .. } => Servers { mds, cs } }
     Events { after: u64, limit: u32 } -> Vec<ClusterEvent> { MdsReply::Events(events) => events }
     ConfigList -> Vec<(String, String)> { MdsReply::Pairs(pairs) => pairs }
     Levels -> ClusterLevels {
@@ -94,6 +95,20 @@ requests! {
     /// The reply is the new revision.
     KvPut { key: Vec<u8>, value: Vec<u8>, expected: Option<u64> } -> u64 {
         MdsReply::Kv { value: Some((_, revision)) } => revision
+    }
+}
+
+pub mod archive {
+    use super::{MdsReply, MdsRequest, VolumeId};
+    use crate::mds::archive::{self, ArchiveReply, ArchiveRequest, ArchiveStatus, Position};
+
+    requests! {
+        ArchiveRequest => MdsRequest::Archive;
+        Status -> ArchiveStatus { MdsReply::Archive(ArchiveReply::Status(status)) => status }
+        Create -> VolumeId { MdsReply::Archive(ArchiveReply::Volume(volume)) => volume }
+        Entries { archive: VolumeId, after: Position, written: u64, roster_revision: u64 } -> archive::Entries {
+            MdsReply::Archive(ArchiveReply::Entries(entries)) => entries
+        }
     }
 }
 

@@ -19,6 +19,9 @@ impl From<Chain> for MdsRequest {
 reply!(Chain => (layers::Chain, Qos) {
     MdsReply::Layer(LayerReply::Chain(chain)) if !chain.layers.is_empty() => (*chain, Qos::default()),
     MdsReply::Layer(LayerReply::ChainWithQos(chain, qos)) if !chain.layers.is_empty() => (*chain, qos),
+    MdsReply::Layer(LayerReply::ChainOverPlain { chain, qos, plain_from, marker }) if !chain.layers.is_empty() => {
+        (chain.over_plain(plain_from, marker), qos)
+    },
 });
 
 requests! {

@@ -74,6 +74,7 @@ fn recover(site: &mut Site, places: &[(VolumeId, u64)], headers: &[FoundHeader])
         redundancy: None,
         block_volumes: Default::default(),
         all_block_volumes: false,
+        last_index: 0,
         sizes: Default::default(),
         removed: Default::default(),
         records: Default::default(),

@@ -162,7 +162,11 @@ impl Model {
                 Some(OrderDone { lost, ..OrderDone::new(chunk, copy.version, OrderKind::Check, None) })
             }
             CsOrder::Rebuild { entry, sources, .. } => self.rebuild(cs, &entry, &sources),
-            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => None,
+            CsOrder::VerifyRate { .. }
+            | CsOrder::Level(_)
+            | CsOrder::Fence(_)
+            | CsOrder::KeepOwn { .. }
+            | CsOrder::ArchiveNeeds { .. } => None,
         }
     }
 
