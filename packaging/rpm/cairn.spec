@@ -44,7 +44,9 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 %dir /var/lib/cairn
 /usr/bin/cairn
 /usr/sbin/mount.fuse.cairn
+/usr/sbin/mount.fuseblk.cairn
 /usr/sbin/umount.fuse.cairn
+/usr/sbin/umount.fuseblk.cairn
 /usr/lib/systemd/system/cairn-*
 /usr/lib/udev/rules.d/61-cairn-guest.rules
 /usr/share/bash-completion/completions/cairn

@@ -243,7 +243,7 @@ class Host:
         for line in Path("/proc/self/mounts").read_text().splitlines():
             source, place, kind = line.split()[:3]
             # These copies would keep the mounts of other tests busy.
-            if kind.split(".")[0] == "fuse" or source.startswith("/dev/loop"):
+            if kind.split(".")[0] in ("fuse", "fuseblk") or source.startswith("/dev/loop"):
                 subprocess.run(["umount", "--lazy", "--no-canonicalize", place], check=False)
         self.cgroup.mkdir(parents=True, exist_ok=True)
         (self.cgroup / "cgroup.procs").write_text(str(os.getpid()))

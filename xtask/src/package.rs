@@ -231,7 +231,8 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     let rules = tree.join("usr/lib/udev/rules.d/61-cairn-guest.rules");
     install(&root.join("packaging/udev/61-cairn-guest.rules"), &rules, 0o644)?;
     install(&root.join("packaging/lvm/add-lvm-filter"), &tree.join("usr/share/cairn/add-lvm-filter"), 0o755)?;
-    let helpers = ["mount", "umount"].map(|verb| tree.join(format!("usr/sbin/{verb}.fuse.cairn")));
+    let helpers = ["mount.fuse", "mount.fuseblk", "umount.fuse", "umount.fuseblk"]
+        .map(|name| tree.join(format!("usr/sbin/{name}.cairn")));
     helpers.iter().try_for_each(|helper| symlink("../bin/cairn", helper).map_err(failed("create", helper)))
 }
 

@@ -9,10 +9,10 @@ trap 'umount -l "$dir" "${dir%/m}/other" 2>/dev/null || true' EXIT
 trap 'echo "failed at line $LINENO: $BASH_COMMAND" >&2' ERR
 
 # This namespace's copies of other mounts would keep their servers from exiting.
-findmnt -ln -t fuse.cairn -o TARGET | xargs -r -d '\n' -n 1 umount -lcin || true
+findmnt -ln -t fuse.cairn,fuseblk.cairn -o TARGET | xargs -r -d '\n' -n 1 umount -lcin || true
 cp -L "$(command -v mount.fuse)" sbin/mount.fuse
 mount --bind sbin /sbin
-ln -s "$(command -v cairn)" sbin/mount.fuse.cairn
+for type in fuse fuseblk; do ln -s "$(command -v cairn)" "sbin/mount.$type.cairn"; done
 
 fstab() { echo "$1 $dir $2 log=$PWD/log,$3 0 0" > fstab; }
 mounted() { [ "$(grep -c " $dir " /proc/self/mounts)" = "$1" ]; }
@@ -99,7 +99,7 @@ umount m
 fails 'no cluster is mounted' cairn mount m -o remount,ro
 
 # Commands find what async-metadata has deferred, and umount commits it, with its helper and without.
-ln -s "$(command -v cairn)" sbin/umount.fuse.cairn
+for type in fuse fuseblk; do ln -s "$(command -v cairn)" "sbin/umount.$type.cairn"; done
 for flags in -c -i; do
   cairn mount m -o "async-metadata,log=$PWD/log"
   mkdir "m/new$flags"
@@ -109,7 +109,7 @@ for flags in -c -i; do
   mounted 0
   cairn get-attr -p "/new$flags/file"
 done
-rm sbin/umount.fuse.cairn
+rm sbin/umount.fuse{,blk}.cairn
 
 if [ ! -e /sys/fs/selinux/enforce ]; then
   fails 'needs SELinux' cairn mount m -o "log=$PWD/log,"'context="system_u:object_r:nfs_t:s0:c1,c2"'
@@ -118,6 +118,7 @@ fi
 
 # Without the link, mount.fuse runs cairn from the shell's default path.
 mv sbin/mount.fuse.cairn sbin/cairn
+rm sbin/mount.fuseblk.cairn
 each_source 'cairn#quickstart fuse _netdev'
 mount -T fstab "$dir"
 mount -T fstab -o remount,ro "$dir"

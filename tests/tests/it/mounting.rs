@@ -67,7 +67,7 @@ fn mounts_take_options_come_by_fstab_and_replace_a_dead_one() {
     let log = cluster.beside("mount.log");
     let list = format!("ro,log={}", log.display());
     cluster.cairn(&["mount", dir.text(), "-o", &list]).must_succeed("mount -o ro");
-    assert!(dir.line().contains(" fuse.cairn ro,"), "{}", dir.line());
+    assert!(dir.line().contains(".cairn ro,"), "{}", dir.line());
     assert_eq!(fs::read(dir.0.join("f")).expect("read"), b"content");
     assert_eq!(fs::write(dir.0.join("f"), b"x").expect_err("read-only").kind(), ErrorKind::ReadOnlyFilesystem);
     // The one place for all it says, whichever part of the mount speaks.
@@ -85,7 +85,7 @@ fn mounts_take_options_come_by_fstab_and_replace_a_dead_one() {
     std::os::unix::fs::symlink(process::binary(), &helper).expect("link");
     let words = ["cairn://quickstart", dir.text(), "-o", "rw,nosuid,nodev,_netdev"];
     process::run(cluster.command(&helper).args(words), HANGS).must_succeed("mount.fuse.cairn");
-    assert!(dir.line().starts_with("cairn://quickstart ") && dir.line().contains(" fuse.cairn rw,nosuid,nodev"));
+    assert!(dir.line().starts_with("cairn://quickstart ") && dir.line().contains(".cairn rw,nosuid,nodev"));
     fs::write(dir.0.join("g"), b"through fstab").expect("write");
 
     let locked = fs::File::create(dir.0.join("lock")).expect("create");

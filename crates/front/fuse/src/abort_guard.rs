@@ -3,9 +3,10 @@
 //! An invalidation waits in the kernel, unkillably, for the reads in flight. Those fail only when the connection ends,
 //! and that needs the end of all threads. So another process must end it. It has nothing else to do, and is a shell.
 
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStdin, Command, Stdio};
 use std::sync::{Mutex, Once, mpsc};
@@ -13,26 +14,31 @@ use std::thread::JoinHandle;
 
 /// Signals for the whole process group are the mount's to handle.
 const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line || echo 1";
-/// The value comes from `linux/mount.h`.
-const CLOEXEC: libc::c_uint = 1;
-const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
+/// A connection is named after its device, as the kernel encodes that within.
+const MINOR_BITS: u32 = 20;
 
 /// The connection is aborted when this is dropped, or when the process ends.
 pub(crate) struct AbortGuard {
     input: Option<ChildStdin>,
     /// The thread that waits for the shell.
     parent: Mutex<Option<JoinHandle<()>>>,
+    /// The last process of a mount namespace unmounts it, and for `fuseblk` waits for the server. With this open, a
+    /// server that is killed with its container closes its connection first, and so does not wait for itself.
+    _mount_namespace: File,
 }
 
 impl AbortGuard {
     /// Guards the mount with this `major:minor`.
     pub fn start(device: &str) -> io::Result<Self> {
-        let connection = device.strip_prefix("0:").ok_or(io::ErrorKind::NotFound)?;
+        let numbers = device.split_once(':').and_then(|(major, minor)| major.parse().ok().zip(minor.parse().ok()));
+        let (major, minor): (u32, u32) = numbers.ok_or(io::ErrorKind::NotFound)?;
+        let connection = major << MINOR_BITS | minor;
         let open = |root: &str| File::options().write(true).open(format!("{root}/{connection}/abort"));
         let abort = open("/sys/fs/fuse/connections").or_else(|_| {
             let root = mount_fusectl()?;
             open(&format!("/proc/self/fd/{}", root.as_raw_fd()))
         })?;
+        let mount_namespace = File::open("/proc/self/ns/mnt")?;
         let mut command = Command::new("/bin/sh");
         command.arg0("cairn-mount-guard").args(["-c", SCRIPT]).env_clear().current_dir("/").process_group(0);
         command.stdin(Stdio::piped()).stdout(abort).stderr(Stdio::null());
@@ -50,7 +56,7 @@ impl AbortGuard {
             })?;
         let input = told.recv().map_err(io::Error::other)??;
         forbid_core_dump_at_panic();
-        Ok(Self { input, parent: Mutex::new(Some(parent)) })
+        Ok(Self { input, parent: Mutex::new(Some(parent)), _mount_namespace: mount_namespace })
     }
 
     /// Lets the connection outlive this process. Returns when the shell has ended.
@@ -81,14 +87,8 @@ fn forbid_core_dump_at_panic() {
 }
 
 /// Mounts the control file system of FUSE without a mount point, where the host has not mounted it.
-#[expect(unsafe_code, reason = "no library here has the mount calls of Linux 5.2")]
 fn mount_fusectl() -> io::Result<OwnedFd> {
-    let checked = |result: libc::c_long| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) };
-    // SAFETY: the name ends with NUL, the other pointers are null, and each descriptor is new and has one owner.
-    unsafe {
-        let context = OwnedFd::from_raw_fd(checked(libc::syscall(libc::SYS_fsopen, c"fusectl".as_ptr(), CLOEXEC))?);
-        let none = std::ptr::null::<u8>();
-        checked(libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), FSCONFIG_CMD_CREATE, none, none, 0))?;
-        Ok(OwnedFd::from_raw_fd(checked(libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOEXEC, 0))?))
-    }
+    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }

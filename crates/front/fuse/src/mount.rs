@@ -1,5 +1,6 @@
 //! Mounting, unmounting, and who keeps a mount busy.
 
+mod block;
 pub mod hand_over;
 
 use crate::abort_guard::AbortGuard;
@@ -139,7 +140,7 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
     }
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options, &mountpoint);
     let connection = kernel.connection();
-    let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
+    let started = start_session(kernel, &mountpoint, options, &log).and_then(|session| {
         connection.device.attach(session.as_fd())?;
         start_notifier(id, root, Arc::clone(&runner), session.notifier(), notices)?;
         session.spawn()
@@ -151,11 +152,22 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
             return Err(mount_error(source));
         }
     };
-    if let Err(error) = device_of(&mountpoint).and_then(|device| raise_read_ahead(&device)) {
+    if let Err(error) = entry_of(&mountpoint).and_then(|entry| raise_read_ahead(&entry)) {
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
     let guard = start_guard(&mountpoint, &log);
     Ok(Mounted { id, runner, session: Some(session), connection: Arc::downgrade(&connection), guard, mountpoint, log })
+}
+
+fn start_session(kernel: Kernel, mountpoint: &Path, options: &MountOptions, log: &Log) -> io::Result<Session<Kernel>> {
+    let config = session_config(options);
+    if is_root() && linux_release() >= block::LINUX_MIN {
+        match block::mount(mountpoint, options) {
+            Ok(connection) => return Session::from_fd(kernel, connection, config.acl, config),
+            Err(error) => log.line(format_args!("syncfs(2) may not reach this mount, which is no fuseblk: {error}")),
+        }
+    }
+    Session::new(kernel, &options.mountpoint, &config)
 }
 
 /// Keeps mount `id` from changing anything while programs believe in locks of the mount before it.
@@ -208,12 +220,12 @@ fn start_core(runner: &dyn Runner, options: &MountOptions, mount_id: u64) -> Res
 }
 
 /// Asking the file system itself for its device would wait for the cluster.
-fn device_of(mountpoint: &Path) -> io::Result<String> {
-    Ok(MountEntry::named(mountpoint).ok_or(io::ErrorKind::NotFound)?.device)
+fn entry_of(mountpoint: &Path) -> io::Result<MountEntry> {
+    Ok(MountEntry::named(mountpoint).ok_or(io::ErrorKind::NotFound)?)
 }
 
 fn start_guard(mountpoint: &Path, log: &Log) -> Option<Arc<AbortGuard>> {
-    let guard = device_of(mountpoint).and_then(|device| AbortGuard::start(&device)).inspect_err(|error| {
+    let guard = entry_of(mountpoint).and_then(|entry| AbortGuard::start(&entry.device)).inspect_err(|error| {
         log.line(format_args!("if this mount is killed during an outage, it may need `umount -f`: {error}"));
     });
     guard.ok().map(Arc::new)
@@ -234,9 +246,13 @@ fn enter_subdirectory(runner: &dyn Runner, id: u64, path: &str) -> Result<InodeI
 /// True when this kernel forgets a page only once its write was answered: since Linux 6.16. Before, that
 /// may come later.
 pub fn writes_before_it_forgets() -> bool {
+    linux_release() >= (6, 16)
+}
+
+fn linux_release() -> (u32, u32) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release.split('.').map_while(|part| part.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(6), Some(16))
+    numbers.next().zip(numbers.next()).unwrap_or_default()
 }
 
 fn session_config(options: &MountOptions) -> Config {
@@ -293,8 +309,9 @@ fn start_notifier(
 }
 
 /// The kernel limits read-ahead of a FUSE mount to 128 KiB unless its backing device says otherwise.
-fn raise_read_ahead(device: &str) -> io::Result<()> {
-    fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
+fn raise_read_ahead(entry: &MountEntry) -> io::Result<()> {
+    let suffix = if entry.fs_type.starts_with("fuseblk") { "-fuseblk" } else { "" };
+    fs::write(format!("/sys/class/bdi/{}{suffix}/read_ahead_kb", entry.device), READ_AHEAD_KIB.to_string())
 }
 
 /// True for root, who may mount without a helper and lets others in by default.

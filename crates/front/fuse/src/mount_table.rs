@@ -67,7 +67,7 @@ impl MountEntry {
 
     /// True for a mount of a Cairn cluster.
     pub fn is_cairn(&self) -> bool {
-        self.fs_type == "fuse.cairn"
+        matches!(self.fs_type.as_str(), "fuse.cairn" | "fuseblk.cairn")
     }
 
     /// True when the mount has this option.

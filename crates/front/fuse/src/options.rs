@@ -223,7 +223,7 @@ impl MountOptions {
             // For mount(8), systemd and libfuse, not for us.
             "subtype" | "comment" | "x" | "user" | "helper" | "uhelper" => {}
             // On a remount, mount(8) passes these on from the mount table.
-            "user_id" | "group_id" | "seclabel" => {}
+            "user_id" | "group_id" | "blksize" | "seclabel" => {}
             _ if name.starts_with("x-") || name.starts_with("X-") => {}
             _ if value.is_some() => return Err(MountArgsError::Option { option: name.to_owned() }),
             "remount" => self.remount = true,

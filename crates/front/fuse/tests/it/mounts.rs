@@ -205,7 +205,7 @@ fn a_read_only_mount_changes_nothing() {
     }
     let table = fs::read_to_string("/proc/self/mounts").expect("mount table");
     let line = table.lines().find(|line| line.contains(mount.path().to_str().unwrap())).expect("mounted");
-    assert!(line.starts_with("cairn://test ") && line.contains(" fuse.cairn ro,"), "{line}");
+    assert!(line.starts_with("cairn://test ") && line.contains(".cairn ro,"), "{line}");
 }
 
 #[test]
@@ -369,4 +369,25 @@ fn a_direct_write_leaves_nothing_older_in_the_page_cache() {
         written.store(true, Ordering::Relaxed);
         assert_eq!(outdated, 0);
     });
+}
+
+#[test]
+fn syncfs_reaches_the_open_files_of_a_mount_with_any_source() {
+    let cluster = Cluster::start(77);
+    for options in ["", "fsname=/dev/../data"] {
+        let Some(mount) = TestMount::new(&cluster, options) else { return };
+        let entry = cairn_fuse::MountEntry::at(mount.path()).expect("it is mounted");
+        if entry.fs_type == "fuse.cairn" {
+            return cairn_testkit::skip("syncfs(2) needs Linux 6.18 and loop devices");
+        }
+        assert_eq!(entry.source, options.strip_prefix("fsname=").unwrap_or("cairn://test"));
+        let mut file = std::fs::File::create(mount.path().join("open")).expect("create");
+        std::io::Write::write_all(&mut file, &[1; 2 << 20]).expect("write");
+        assert_eq!(rustix::fs::syncfs(&file), Ok(()));
+        cluster.lose_unflushed();
+        file.sync_all().expect("nothing was left to lose");
+        std::io::Write::write_all(&mut file, &[2; 4096]).expect("write");
+        cluster.lose_unflushed();
+        assert_eq!(rustix::fs::syncfs(&file), Err(rustix::io::Errno::IO));
+    }
 }

@@ -50,7 +50,7 @@ impl Node {
 
 /// The quota and the usage of a file volume that is published on `path`.
 pub(super) fn stats(volume: &str, path: &Path) -> Result<NodeGetVolumeStatsResponse> {
-    if mounts::at(path)?.is_none_or(|mount| mount.fs_type != "fuse.cairn") {
+    if mounts::at(path)?.is_none_or(|mount| !mount.fs_type.ends_with(".cairn")) {
         return Err(super::not_mounted(volume, &path.to_string_lossy()));
     }
     let abnormal = has_failed(path);

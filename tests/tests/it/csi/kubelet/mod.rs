@@ -98,7 +98,7 @@ fn write(user: &User<'_>) -> String {
     user.kubectl("apply -f writer.yaml");
     user.wait_for_pods("--field-selector metadata.name=writer", 1);
     let types = user.exec("writer", r#"awk '$2 == "/data" || $2 == "/shared" { print $3 }' /proc/mounts | sort"#);
-    assert_eq!(types, "ext4\nfuse.cairn");
+    assert_eq!(types.replace("fuseblk", "fuse"), "ext4\nfuse.cairn");
     user.wait_until("the pod writes", || written(user) > 0);
     user.exec(
         "writer",
@@ -166,5 +166,5 @@ fn delete(user: &User<'_>) {
     let devices = user.kubectl(&format!("get pods {DEVICES} -o name"));
     // The image has no shell, but `mount` lists the mounts.
     let mounts = user.kubectl(&format!("exec {} --container devices -- mount", devices.trim()));
-    assert!(mounts.contains("/run/cairn-csi") && !mounts.contains("fuse.cairn"), "{mounts}");
+    assert!(mounts.contains("/run/cairn-csi") && !mounts.contains(".cairn "), "{mounts}");
 }
