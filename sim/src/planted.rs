@@ -370,6 +370,7 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_MIGRATION_FROM, 1), exactly(bug("migratable_drops_unflushed_writes", Invariant::Multipath, 1_000))),
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("expired_guest_goes_on", Invariant::Continuity, 20))),
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_of_a_forwarder_is_overlooked", Invariant::Continuity, 100))),
+    among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("visit_is_overlooked", Invariant::Continuity, 40))),
     among((SEEDS_STALE_GUESTS_FROM, 1), exactly(bug("turn_under_way_counts_as_ended", Invariant::Continuity, 100))),
     among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("archive_takes_uncommitted", Invariant::I21, 40))),
     among((SEEDS_LOG_ARCHIVE_FROM, 1), exactly(bug("base_overwrites_newest", Invariant::I21, 100))),

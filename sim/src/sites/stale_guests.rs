@@ -117,7 +117,8 @@ impl Scene<'_> {
             self.sites.run_for(delay);
             self.current = self.other_host();
             self.hosts[self.current].wants_volume.set(true);
-            self.must_write()?;
+            // A successor that boots has only read so far, and will write by what it has read.
+            if self.sites.rng.chance(1, 3) { self.must_read() } else { self.must_write() }?;
             require(self.sites.world.now() < returns_at, Invariant::I17, "the successor has waited".to_owned())?;
         }
         // The guest's request may wait in the stalled host, or come when that is back.
@@ -127,6 +128,7 @@ impl Scene<'_> {
             let stale = self.run(away, write(u8::MAX))?;
             require(stale.is_err(), Invariant::Continuity, "a stale guest has written after its successor".to_owned())?;
             self.set_attached(away, false);
+            self.must_write()?;
         } else if !self.write()? {
             require(!is_provable, Invariant::I17, "a guest has lost its disk, and nobody has written".to_owned())?;
             self.set_attached(away, false);

@@ -174,6 +174,11 @@ pub fn sealed(pieces: &[Buf]) -> (Buf, u32) {
 }
 
 impl Action {
+    /// True for a read of data.
+    pub fn reads(&self) -> bool {
+        matches!(self, Self::Block(BlockOp::Read { .. }))
+    }
+
     /// The message and its payload. The flag FUA is the business of the envelope.
     pub fn encode(&self) -> (ForwardAction, Vec<Buf>) {
         let action = match self {

@@ -133,8 +133,8 @@ impl Path {
         }
     }
 
-    pub fn has_waiting_change(&self) -> bool {
-        self.waiting.borrow().values().any(|pending| pending.action.changes())
+    pub fn has_waiting(&self, is_wanted: fn(&Action) -> bool) -> bool {
+        self.waiting.borrow().values().any(|pending| is_wanted(&pending.action))
     }
 
     /// False if the command must wait for the turns, which are then looked at.

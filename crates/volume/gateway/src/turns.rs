@@ -3,6 +3,7 @@
 //!
 //! A host takes the turn before it writes. One that sees the turn pass within its session has let its guest migrate.
 //! One that finds it out under a later session has stalled or died, and its guest may run a second time.
+//! So may the guest of one that finds a visit: another host has read the disk, and will write by what it has read.
 
 use crate::holder::holder_key;
 use crate::message::Action;
@@ -11,14 +12,14 @@ use crate::roles::{HolderRecord, failed, give_up};
 use cairn_access::{Attachment, Baseline};
 use cairn_env_real::clock::monotonic;
 use cairn_records::locks::Mark;
-use cairn_records::turns::{Turn, Watch, random_id, turn_key, writing_key};
+use cairn_records::turns::{Turn, Visit, Watch, random_id, turn_key, writing_key};
 use cairn_service::{Batch, Error};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Instant};
 use cairn_wire::mds::{MdsError, SESSION_TERM};
 use std::cell::Cell;
 
-const OVERTAKEN: &str = "another host may have written to the volume while this one was away";
+const OVERTAKEN: &str = "another host may have used the volume while this one was away";
 
 /// One user's part in the turns of a volume.
 pub(crate) struct Turns {
@@ -28,6 +29,8 @@ pub(crate) struct Turns {
     /// The session under which the guest was found to be current.
     admitted: Cell<Option<ClientId>>,
     has_turn: Cell<bool>,
+    /// The turn during which this user has last recorded a visit.
+    visited: Cell<Option<u64>>,
     /// The revision of the ephemeral key, when this user has written it.
     mark: Cell<u64>,
     latest: Cell<Option<State>>,
@@ -76,8 +79,12 @@ impl State {
         self.is_complete() && (self.mark == 0 || self.turn.writer == Some(user))
     }
 
-    /// True if nobody else has written since `watch`.
+    /// True if nobody else has written, or has begun to read, since `watch`.
     fn continues(&self, watch: &Watch, now: Instant) -> bool {
+        let is_unseen = |visit: Visit| visit.user != watch.user && Some(visit.id) != watch.visit;
+        if watch.turn.is_some() && self.turn.visit.is_some_and(is_unseen) && !planted!("visit_is_overlooked") {
+            return false;
+        }
         if self.is_complete() && self.turn.writer == Some(watch.user) {
             return true;
         }
@@ -98,6 +105,7 @@ impl Turns {
             watch: Cell::new(watch),
             admitted: Cell::new(None),
             has_turn: Cell::new(false),
+            visited: Cell::new(None),
             mark: Cell::new(0),
             latest: Cell::new(None),
             is_due: Cell::new(true),
@@ -114,7 +122,14 @@ impl Turns {
 
     /// True if a command must wait for [`Turns::follow`].
     pub fn holds_back(&self, action: &Action, session: Option<ClientId>) -> bool {
-        !self.is_admitted(session) || (action.changes() && !self.has_turn.get())
+        !self.is_admitted(session)
+            || (action.changes() && !self.has_turn.get())
+            || (action.reads() && self.must_record_visit())
+    }
+
+    fn must_record_visit(&self) -> bool {
+        let turn = self.latest.get().map(|state| state.turn);
+        turn.is_some_and(|turn| turn.writer != Some(self.user) && self.visited.get() != Some(turn.id))
     }
 
     pub fn is_due(&self) -> bool {
@@ -207,9 +222,24 @@ impl Turns {
             self.has_turn.set(false);
         }
         self.remember(state);
-        if !self.has_turn.get() && path.has_waiting_change() {
+        if !self.has_turn.get() && path.has_waiting(Action::changes) {
             self.take(path, state).await?;
+        } else if self.must_record_visit() && path.has_waiting(Action::reads) {
+            self.record_visit(path, state).await?;
         }
+        Ok(())
+    }
+
+    async fn record_visit(&self, path: &Path, state: State) -> Result<(), Error> {
+        let key = turn_key(path.volume);
+        let turn = Turn { visit: Some(Visit { id: random_id(), user: self.user }), ..state.turn };
+        match path.gateway.store.commit(Batch::new().expect(&key, state.revision).put(key, &turn)).await {
+            Ok(revision) => self.remember(State { turn, revision, ..state }),
+            // This host may only read, so it is nobody's successor.
+            Err(error) if matches!(error.mds(), Some(MdsError::Refused(_))) => {}
+            Err(error) => return Err(error),
+        }
+        self.visited.set(Some(turn.id));
         Ok(())
     }
 
@@ -257,7 +287,8 @@ impl Turns {
     fn remember(&self, state: State) {
         let is_settled = state.is_settled_for(self.user) || planted!("turn_under_way_counts_as_ended");
         let baseline = is_settled.then_some(state.baseline);
-        self.watch.set(Some(Watch { user: self.user, turn: Some(state.turn.id), baseline, expires_ns: None }));
+        let visit = state.turn.visit.map(|visit| visit.id);
+        self.watch.set(Some(Watch { user: self.user, turn: Some(state.turn.id), visit, baseline, expires_ns: None }));
         self.latest.set(Some(state));
     }
 
@@ -292,23 +323,27 @@ mod tests {
     }
 
     fn state(id: u64, writer: u64, recorded: u64, present: u64) -> State {
-        let turn = Turn { id, writer: Some(writer), holder: OTHER, baseline: Some(baseline(recorded)) };
+        let turn = Turn { id, writer: Some(writer), holder: OTHER, baseline: Some(baseline(recorded)), visit: None };
         State { turn, revision: 1, mark: 0, baseline: baseline(present) }
     }
 
     #[test]
     fn a_guest_goes_on_after_another_holder_but_not_after_another_writer() {
-        let watch = Watch { user: OWN, turn: Some(10), baseline: Some(baseline(5)), expires_ns: None };
+        let watch = Watch { user: OWN, turn: Some(10), visit: None, baseline: Some(baseline(5)), expires_ns: None };
         let goes_on = |state: State| state.continues(&watch, Instant(0));
         assert!(goes_on(state(10, OTHER, 6, 6)), "another host has only taken the lease");
         assert!(goes_on(state(11, OWN, 6, 6)), "the server died before it stored its own turn");
         assert!(!goes_on(state(11, OTHER, 5, 5)), "another host has taken the turn");
         assert!(!goes_on(state(10, OWN, 5, 6)), "a client that takes no turns has opened the volume");
+        let mut visited = state(10, OWN, 6, 6);
+        visited.turn.visit = Some(Visit { id: 7, user: OTHER });
+        assert!(!goes_on(visited), "a guest boots on another host");
+        assert!(visited.continues(&Watch { visit: Some(7), ..watch }, Instant(0)), "a migration had begun before");
     }
 
     #[test]
     fn beside_a_writer_only_a_prompt_restart_goes_on() {
-        let stalled = Watch { user: OWN, turn: Some(10), baseline: None, expires_ns: None };
+        let stalled = Watch { user: OWN, turn: Some(10), visit: None, baseline: None, expires_ns: None };
         let stopped = Watch { baseline: Some(baseline(5)), expires_ns: Some(Instant(100)), ..stalled };
         let now = state(10, OTHER, 5, 5);
         assert!(!now.continues(&stalled, Instant(0)));

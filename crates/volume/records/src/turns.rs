@@ -16,9 +16,17 @@ pub struct Turn {
     /// The user that has held the lease last, and the continuity that it had.
     pub holder: u64,
     pub baseline: Option<Baseline>,
+    pub visit: Option<Visit>,
 }
 
 impl Record for Turn {}
+
+/// A user has begun to read while it was not the writer, as a guest does that boots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Visit {
+    pub id: u64,
+    pub user: u64,
+}
 
 /// What a user has last seen of the turns. It is stored for the next server of the same guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +34,7 @@ pub struct Watch {
     pub user: u64,
     /// None for a guest that has had the volume to itself.
     pub turn: Option<u64>,
+    pub visit: Option<u64>,
     /// None while another host may be writing, which no later state can rule out.
     pub baseline: Option<Baseline>,
     /// Another host was writing when the server stopped. The next server has until then, as a session would.
@@ -35,7 +44,7 @@ pub struct Watch {
 impl Watch {
     /// For a guest whose volume was not migratable so far.
     pub fn of_sole_user(baseline: Baseline) -> Self {
-        Self { user: random_id(), turn: None, baseline: Some(baseline), expires_ns: None }
+        Self { user: random_id(), turn: None, visit: None, baseline: Some(baseline), expires_ns: None }
     }
 }
 
@@ -60,9 +69,10 @@ mod tests {
 
     #[test]
     fn a_turn_and_a_watch_are_read_and_written_in_their_documented_form() {
-        let turn = serde_json::json!({"id": 5, "writer": 9, "holder": 8, "baseline": null});
+        let turn =
+            serde_json::json!({"id": 5, "writer": 9, "holder": 8, "baseline": null, "visit": {"id": 6, "user": 8}});
         assert_eq!(serde_json::json!(Turn::deserialize(&turn).unwrap()), turn);
-        let watch = serde_json::json!({"user": 9, "turn": 5, "baseline": null, "expires_ns": 77});
+        let watch = serde_json::json!({"user": 9, "turn": 5, "visit": 6, "baseline": null, "expires_ns": 77});
         assert_eq!(serde_json::json!(Watch::deserialize(&watch).unwrap()), watch);
         assert_eq!(writing_key(VolumeId(7)), "migrations/7/turn/writing");
     }
