@@ -48,10 +48,16 @@ impl Handle {
             }
             let leader = Leader { host: cairn_client::cluster::host_name() };
             let batch = Batch::new().expect(&key, held.map_or(0, |held| held.revision)).put_ephemeral(&key, &leader);
-            match store.commit(batch).await {
-                Ok(revision) => return Ok(Leadership { handle: self.clone(), key, revision }),
+            let handle = self.clone();
+            let key = key.clone();
+            // The commit runs to its end, so a caller that stops waiting meanwhile resigns.
+            let take = async move |_| {
+                let revision = handle.store().commit(batch).await?;
+                Ok(Leadership { handle, key, revision })
+            };
+            match self.run(take).await {
                 Err(Error::Conflict { .. }) => {}
-                Err(error) => return Err(error),
+                taken => return taken,
             }
         }
     }
