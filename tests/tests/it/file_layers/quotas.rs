@@ -54,6 +54,28 @@ fn a_full_quota_refuses_appends_to_files_that_were_open_before() {
 }
 
 #[test]
+fn space_that_fallocate_has_promised_is_there_when_the_quota_is_full() {
+    needs_fuse!();
+    let cluster = Cluster::shared();
+    let dir = cluster.work_dir().join("q");
+    fs::create_dir(&dir).expect("mkdir");
+    done(&cluster, "set-attr q quota-bytes=4M");
+    let reserved = File::create(dir.join("reserved")).expect("create");
+    let reserve = |file: &File, size| rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, size as u64);
+    reserve(&reserved, 3 * MIB).expect("what fits");
+    await_usage(&cluster, &inside(&cluster, "q"), 3 * MIB, 1);
+    let mut fill = File::create(dir.join("fill")).expect("create");
+    assert_eq!(errno(fill.write_all(&vec![1; 2 * MIB])), Some(libc::EDQUOT));
+    assert_eq!(reserve(&fill, 2 * MIB), Err(rustix::io::Errno::DQUOT));
+    reserved.write_all_at(&vec![2; 3 * MIB], 0).and_then(|()| reserved.sync_all()).expect("what was promised");
+    let large = File::create(cluster.work_dir().join("large")).expect("create");
+    assert_eq!(reserve(&large, 1 << 40), Err(rustix::io::Errno::NOSPC));
+    reserve(&large, 65 * MIB).expect("more than one portion");
+    assert_eq!(large.metadata().expect("stat").blocks() * 512, 65 * MIB as u64);
+    fs::remove_file(cluster.work_dir().join("large")).expect("remove");
+}
+
+#[test]
 fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
     needs_fuse!();
     let cluster = Cluster::shared();

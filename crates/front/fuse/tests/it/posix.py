@@ -1,5 +1,5 @@
 """POSIX behaviour on a mounted directory: every check is an assertion, the first that fails ends the run."""
-import ctypes, errno, fcntl, mmap, os, socket, stat, sys, time
+import ctypes, errno, fcntl, mmap, os, socket, stat, subprocess, sys, time
 
 root = sys.argv[1]
 os.chdir(root)
@@ -209,7 +209,9 @@ fails(errno.EOPNOTSUPP, os.setxattr, "x", "system.posix_acl_access", bytes(28))
 with open("sparse", "w+b", buffering=0) as f:
     fd = f.fileno()
     os.posix_fallocate(fd, 0, 1 << 20)
-    assert os.fstat(fd).st_size == 1 << 20
+    assert os.fstat(fd).st_size == os.lseek(fd, 0, os.SEEK_HOLE) == 1 << 20
+    os.ftruncate(fd, 0)
+    os.ftruncate(fd, 1 << 20)
     os.pwrite(fd, b"d" * 65536, 262144)
     os.fsync(fd)
     assert os.lseek(fd, 0, os.SEEK_DATA) == 262144
@@ -226,7 +228,7 @@ with open("sparse", "w+b", buffering=0) as f:
     fallocate(3, 262144, 4096)
     assert os.pread(fd, 4097, 262144) == bytes(4096) + b"d"
     assert os.lseek(fd, 0, os.SEEK_DATA) == 262144 + 4096
-    fallocate(1, 1 << 20, 1 << 20)
+    fails(errno.EOPNOTSUPP, fallocate, 1, 1 << 20, 1 << 20)
     assert os.fstat(fd).st_size == 1 << 20
     fallocate(16, (1 << 20) - 4096, 8192)
     assert os.fstat(fd).st_size == (1 << 20) + 4096
@@ -276,4 +278,5 @@ os.rmdir("d")
 assert os.listdir(d) == [] and os.fstat(d).st_nlink == 0
 fails(errno.ENOENT, os.mkdir, "x", dir_fd=d)
 os.close(d)
-os.sync()
+# sync(2) would also wait for the mounts of other tests.
+subprocess.run(["sync", "--file-system", "."], check=True)

@@ -553,7 +553,13 @@ impl MemVolume {
                 content.zero(offset, u64::MAX - offset);
                 Ok(BlockReply::Done)
             }
-            BlockOp::CompareAndWrite { .. } => Err(BlockError::Other("not for files".into())),
+            BlockOp::CompareAndWrite { offset, compare, data, fua } => {
+                if content.read(offset, compare.len())[..] != compare[..] {
+                    return Err(BlockError::Miscompare { offset: 0 });
+                }
+                drop(contents);
+                Self::execute(world, volume, epoch, BlockOp::Write { offset, data, fua })
+            }
             BlockOp::Extents { offset, len } => Ok(BlockReply::Extents(content.extents(offset, len))),
         }
     }

@@ -7,7 +7,7 @@ use crate::kernel::interrupts::Caller;
 use crate::ops::survival;
 use crate::sharing::message::FileAction;
 use crate::sharing::{FORWARD, forward};
-use crate::{Errno, completion, operation, quotas};
+use crate::{Errno, operation, quotas};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, ask};
@@ -102,7 +102,7 @@ async fn allocate_here(core: &Rc<Core>, number: u64, request: Allocation, caller
 async fn check_room(core: &Rc<Core>, file: &Rc<File>, Allocation { offset, len, .. }: Allocation) -> Result<(), Errno> {
     quotas::admit(core, file, quotas::ByteRange { offset, len }).await?;
     let growth = (offset + len).saturating_sub(offset.max(file.size()));
-    if growth > PORTION && growth > completion(|done| core.mds.ask_errno(ask::StatFs, done)).await?.free {
+    if growth > PORTION && growth > operation::callback(|done| core.mds.ask_errno(ask::StatFs, done)).await?.free {
         return Err(Errno::ENOSPC);
     }
     Ok(())
