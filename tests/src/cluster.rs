@@ -26,6 +26,8 @@ pub struct Cluster {
     is_shared: bool,
     has_planted_panics: bool,
     is_unprivileged: bool,
+    /// Most tests count chunks and space, or recover from a backup.
+    has_archive: bool,
     cs_size: &'static str,
     cs_count: usize,
     mds_count: usize,
@@ -123,6 +125,15 @@ impl Cluster {
         Self::start_sized_with_quorum(limit, usual_cs_size())
     }
 
+    /// As [`Cluster::start_with_quorum`], with the log archive that a cluster has by default.
+    pub fn start_with_archive(limit: Duration) -> Self {
+        let mut cluster = Self::new(limit, usual_cs_size());
+        cluster.mds_count = 3;
+        cluster.has_archive = true;
+        cluster.start_again();
+        cluster
+    }
+
     /// As [`Cluster::start_with_quorum`], with so much space on each chunk server.
     pub fn start_sized_with_quorum(limit: Duration, cs_size: &'static str) -> Self {
         let mut cluster = Self::new(limit, cs_size);
@@ -202,6 +213,7 @@ impl Cluster {
             is_shared: false,
             has_planted_panics: false,
             is_unprivileged: false,
+            has_archive: false,
             cs_size,
             cs_count: 4,
             mds_count: mds_count(),
@@ -229,7 +241,7 @@ impl Cluster {
             let variables = privileged.get_envs().filter_map(|(name, value)| Some((name, value?)));
             command.args(privileged.get_args()).envs(variables).current_dir(&self.scratch);
         }
-        command.envs(self.planted_panics());
+        command.envs(self.planted_panics()).args((!self.has_archive).then_some("--no-log-archive"));
         command.args(["--cs-count", &self.cs_count.to_string(), "--mds-count", &self.mds_count.to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);

@@ -6,7 +6,7 @@ use crate::world::SECOND;
 use cairn_layers::Error;
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::jobs::{JobInfo, JobState};
-use cairn_wire::mds::layers::{Chain, ChainOf};
+use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo};
 
 impl Task {
     pub(super) async fn finish(self) {
@@ -117,7 +117,9 @@ impl Task {
     async fn check_merged(&self) -> Result<(), Error> {
         let chains = self.chains().await?;
         let layers = || chains.iter().flat_map(|chain| &chain.layers);
-        for child in layers().filter(|layer| layer.parent.is_some()) {
+        // Nothing merges an encrypted clone with its plain origin.
+        let may_merge = |[child, parent]: &&[LayerInfo; 2]| child.plain_origin == parent.plain_origin;
+        for [child, _] in chains.iter().flat_map(|chain| chain.layers.array_windows()).filter(may_merge) {
             if !layers().any(|other| other.parent == child.parent && other.layer != child.layer) {
                 self.state().fail(Invariant::Accounting, format!("no job merges an only child: {child:?}"));
             }

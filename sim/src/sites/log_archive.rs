@@ -6,6 +6,7 @@ use super::{Role, Sites, Verdict, connect};
 use crate::world::{MS, SECOND};
 use cairn_archive::{Archive, Found};
 use cairn_client::{OnNoSpace, SizeRule, roster};
+use cairn_cs::CsCore;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_env_real::simulated::Host;
@@ -25,7 +26,8 @@ const ROUNDS: usize = 10;
 const LOSS_MAX: u64 = 15 * SECOND;
 /// Time for an agent to take over, and to write a base.
 const CATCH_UP: u64 = 45 * SECOND;
-const PASS_KEY: PassKey = PassKey([0x5e; 32]);
+const BURST_GAP: u64 = 20 * MS;
+const PASS_KEY: PassKey = PassKey(*b"the key that signs all passes...");
 
 /// The state of the leader after an entry.
 struct Seen {
@@ -96,7 +98,27 @@ impl Scene<'_> {
             };
             self.sites.check("a change", change)?;
             let pause = self.sites.rng.range(MS, 600 * MS);
-            self.sites.run_for(pause);
+            self.watch_for(pause)?;
+        }
+        Ok(())
+    }
+
+    /// Lets time pass, and now and then scans between writes that follow each other closely, as those of a base do.
+    fn watch_for(&mut self, length: u64) -> Verdict {
+        let end = self.sites.world.now() + length;
+        self.sites.world.wake_driver(length, 0);
+        let cs = self.sites.servers[0].nodes[1];
+        let mut last = (None, 0);
+        while self.sites.world.now() < end && self.sites.verdict().is_ok() {
+            self.sites.step();
+            let writes = self.sites.world.inspect(cs, |core: &mut CsCore| core.store().stats().tail_entries);
+            let now = self.sites.world.now();
+            if writes != last.0 {
+                if now < last.1 + BURST_GAP && self.sites.rng.chance(1, 4) {
+                    self.examine()?;
+                }
+                last = (writes, now);
+            }
         }
         Ok(())
     }
@@ -162,9 +184,15 @@ impl Scene<'_> {
         }));
     }
 
+    fn scan(&mut self) -> Verdict<(Vec<Vec<u8>>, u64)> {
+        let cs = self.sites.servers[0].nodes[1];
+        self.sites.run_until(SECOND, |sites| sites.world.nodes[cs.0].disks[0].is_idle());
+        self.sites.servers[0].scan_archive(&self.sites.world).map_err(falsified)
+    }
+
     /// Checks what a recovery would get now, and returns the state of a current archive.
     fn examine(&mut self) -> Verdict<Option<(u64, MemKv)>> {
-        let (frames, needs) = self.sites.servers[0].scan_archive(&self.sites.world).map_err(falsified)?;
+        let (frames, needs) = self.scan()?;
         let found = Found::new(&frames, needs);
         let archives = found.archives();
         let mut current = None;
@@ -226,7 +254,7 @@ impl Scene<'_> {
         let healed = self.sites.repairs.iter().map(|(at, _)| *at).max().unwrap_or(0);
         self.sites.run_for(healed.saturating_sub(self.sites.world.now()) + CATCH_UP);
         let (end, state) = self.examine()?.ok_or_else(|| falsified("the archive does not catch up".to_owned()))?;
-        let (frames, needs) = self.sites.servers[0].scan_archive(&self.sites.world).map_err(falsified)?;
+        let (frames, needs) = self.scan()?;
         let found = Found::new(&frames, needs);
         let newest = found.archives().remove(0);
         let opens = Vec::from_iter(self.passwords.iter().map(|key| newest.replay(key, None).is_ok()));
@@ -244,7 +272,7 @@ impl Scene<'_> {
             for _ in 0..4 {
                 let steps = self.sites.rng.range(1, 8);
                 self.work(steps)?;
-                self.examine_a_base_under_way()?;
+                self.examine()?;
             }
             if has_faults {
                 self.inject_fault();
@@ -252,13 +280,6 @@ impl Scene<'_> {
             self.examine()?;
         }
         Ok(())
-    }
-
-    /// Looks in the milliseconds after a write to the chunk server, in which frames and bases are incomplete.
-    fn examine_a_base_under_way(&mut self) -> Verdict {
-        let pause = self.sites.rng.range(MS, 200 * MS);
-        self.sites.run_for(pause);
-        self.examine().map(drop)
     }
 }
 

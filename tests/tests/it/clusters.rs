@@ -5,6 +5,7 @@ mod drill;
 mod groups;
 mod in_service;
 mod internal;
+mod keys;
 mod machines;
 mod members;
 mod mirrors;

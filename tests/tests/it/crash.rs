@@ -101,7 +101,7 @@ fn verify(cluster: &Cluster, nbd_model: &Model, file_model: &Model, kept: &[Stri
 #[test]
 fn a_killed_chunk_server_costs_no_error_and_the_cluster_heals_when_it_is_back() {
     needs_fuse!();
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     under_load(&mut cluster, |cluster, progress| {
         cluster.kill("cs1");
         progress();
@@ -127,7 +127,7 @@ fn a_killed_chunk_server_costs_no_error_and_the_cluster_heals_when_it_is_back() 
 #[test]
 fn a_killed_leader_stops_neither_data_nor_names_for_long() {
     needs_fuse!();
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     under_load(&mut cluster, |cluster, progress| {
         for _ in 0..size(1, 2) {
             let leader = cluster.leader();
@@ -146,7 +146,7 @@ fn a_killed_leader_stops_neither_data_nor_names_for_long() {
 /// The export and all chunk servers die at once, and one of these never comes back. Whoever had copies with it has all.
 #[test]
 fn after_a_crash_of_all_chunk_servers_the_others_do_without_one_that_is_lost() {
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     let mut model = Model::new(8);
     model.run_steps(&mut cluster.nbd(), BLOCK_COUNT, size(150, 400));
     model.flush(&mut cluster.nbd()).expect("flush");
@@ -166,7 +166,7 @@ fn after_a_crash_of_all_chunk_servers_the_others_do_without_one_that_is_lost() {
 #[test]
 fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
     needs_fuse!();
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     let source = cluster.beside("source");
     tree::make(&source, size(60, 500), 5).expect("make the source tree");
     let mut nbd_model = Model::new(6);
@@ -210,7 +210,7 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
 #[test]
 fn a_file_is_overwritten_durably_while_no_metadata_server_runs() {
     needs_fuse!();
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     let path = cluster.mount().join("table");
     let (to_test, from_writer) = std::sync::mpsc::channel();
     let (to_writer, from_test) = std::sync::mpsc::channel();

@@ -5,6 +5,7 @@ use crate::needs_fuse;
 use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{HANGS, poll};
+use cairn_tests::search::stores_contain;
 use cairn_tests::stamped::{Model, Target};
 use cairn_tests::tree;
 use serde_json::Value;
@@ -38,7 +39,7 @@ fn flush_all(mount: &Path, source: &Path, copy: &str) {
 }
 
 fn load() -> Loaded {
-    let cluster = Cluster::start_with_quorum(HANGS);
+    let cluster = Cluster::start_with_archive(HANGS);
     let source = cluster.beside("source");
     tree::make(&source, size(40, 200), 5).expect("make the source tree");
     copy_tree(&cluster, &source, "copy");
@@ -150,6 +151,42 @@ impl Target for Padded {
 }
 
 #[test]
+fn all_metadata_lost_the_archive_gives_back_the_last_names_and_sizes() {
+    needs_fuse!();
+    let mut loaded = load();
+    let done = |cluster: &Cluster, line: &str| cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line);
+    let backup = loaded.cluster.beside("metadata.backup").display().to_string();
+    done(&loaded.cluster, "volume create reused 1M");
+    done(&loaded.cluster, &format!("metadata backup {backup}"));
+    loaded.cluster.kill(&loaded.cluster.leader());
+    let mount = loaded.cluster.mount();
+    std::fs::write(mount.join("a-confidential-name"), vec![0x5a; 70_000]).expect("write a file");
+    done(&loaded.cluster, "volume delete reused --yes");
+    let last_change = cairn_env_real::clock::wall_ns();
+    done(&loaded.cluster, "volume create reused 3M");
+    let is_written = |archive: &Value| archive["lag_seconds"] == 0.0;
+    poll("the archive has all", HANGS, || loaded.cluster.json(&["metadata", "archive"]).filter(is_written));
+    let words = loaded.strike(&[]);
+    assert_eq!(stores_contain(loaded.cluster.dir(), [&b"CAIRNLA"[..], b"a-confidential-name"]), [true, false]);
+
+    let options = ["--from-backup", &backup, "--dry-run", "-o", "json"];
+    let dry_run = loaded.cluster.cairn(&Vec::from_iter(words.iter().map(String::as_str).chain(options)));
+    let report: Value = dry_run.must_succeed("a dry run").parse().expect("JSON");
+    assert!(report["source"] == "log_archive" && report["is_current"] == true, "{report}");
+    assert!(report["as_of_ns"].as_u64() >= Some(last_change), "{report}");
+    assert!(loaded.recover(&words, &[]).contains("from the log archive. It was current"));
+    loaded.start(&[]);
+    tree::compare(&loaded.source, &mount.join("copy"));
+    assert!(std::fs::read(mount.join("a-confidential-name")).expect("read") == [0x5a; 70_000]);
+    assert_eq!(loaded.cluster.json(&["volume", "info", "reused"]).expect("the volume")["size"], 3 << 20);
+    assert!(loaded.cluster.json(&["volume", "trash"]).expect("the trash")[0]["expires_ns"].is_u64());
+    loaded.volume.check_all(&mut loaded.cluster.nbd(), true);
+    loaded.file.check_all(&mut open(&mount.join("stamped")), true);
+    poll("a new archive is current", HANGS, || loaded.cluster.json(&["metadata", "archive"]));
+    loaded.confirm();
+}
+
+#[test]
 fn all_metadata_lost_with_a_backup_every_name_and_flushed_byte_is_back() {
     needs_fuse!();
     let mut loaded = load();
@@ -167,7 +204,7 @@ fn all_metadata_lost_with_a_backup_every_name_and_flushed_byte_is_back() {
     std::fs::write(mount.join("late"), vec![0x5a; 70_000]).expect("write a file");
     File::open(mount.join("late")).and_then(|file| file.sync_all()).expect("fsync");
     let words = loaded.strike(&[]);
-    let report = loaded.recover(&words, &["--from-backup", &backup]);
+    let report = loaded.recover(&words, &["--from-backup", &backup, "--without-archive"]);
     assert!(report.contains("/recovered/volume-"), "the late file got a name: {report}");
     assert!(report.contains("exact size is unknown:\n  /stamped\n") && !report.contains("  /copy/"), "{report}");
     assert!(!report.contains(" 0 stale or incomplete replicas"), "cs2 has old copies: {report}");
@@ -193,7 +230,8 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
     let stamped =
         std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(loaded.cluster.mount().join("stamped")).expect("stat"));
     let words = loaded.strike(&[]);
-    let words = [words, ["--block-volumes", &id.to_string(), "--replicas", "3"].map(str::to_owned).into()].concat();
+    let options = ["--without-archive", "--block-volumes", &id.to_string(), "--replicas", "3"].map(str::to_owned);
+    let words = [words, options.into()].concat();
     let unsized_run = loaded.cluster.cairn(&Vec::from_iter(words.iter().map(String::as_str)));
     unsized_run.must_fail("a volume of unknown size", 1, "--size VOLUME=SIZE");
     loaded.recover(&words, &["--size", &format!("{id}={}", info[0]["size"])]);
@@ -242,7 +280,7 @@ fn one_surviving_metadata_directory_brings_every_name_back() {
     let mut without_one: Vec<&str> = words[..words.len() - 1].iter().map(String::as_str).collect();
     without_one.extend(["--from-mds", &survivor, "--dry-run"]);
     loaded.cluster.cairn(&without_one).must_fail("a dry run without one server", 1, "something is missing");
-    let report = loaded.recover(&words, &["--from-mds", &survivor]);
+    let report = loaded.recover(&words, &["--from-mds", &survivor, "--without-archive"]);
     assert!(!report.contains("LOST"), "{report}");
     loaded.start(&[]);
     tree::compare(&loaded.source, &loaded.cluster.mount().join("copy"));

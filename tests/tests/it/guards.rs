@@ -90,7 +90,7 @@ fn remove_one_too_many(cluster: &Cluster) {
 #[test]
 fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost() {
     needs_fuse!();
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     let dir = cluster.mount().join("one");
     fs::create_dir(&dir).expect("make a directory");
     cluster.cairn(&["set-attr", dir.to_str().expect("UTF-8"), "replicas=1"]).must_succeed("set-attr");
@@ -111,9 +111,10 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
             assert!(plan["refused"].as_str()?.contains("is reachable; remove it without -f"), "{plan}");
             let names: Vec<String> =
                 plan["lost"].as_array()?.iter().filter_map(|lost| lost["name"].as_str()).map(str::to_owned).collect();
-            (!names.is_empty()).then_some((label, id, names))
+            let has_pack = names.iter().any(|name| name.starts_with("pack "));
+            (!names.is_empty() && !has_pack).then_some((label, id, names))
         })
-        .expect("some server holds an only copy");
+        .expect("some server holds an only copy, and no pack");
     assert!(lost.iter().all(|name| name.starts_with("/one/only")), "{lost:?}");
     let id = id.to_string();
     let refused = cluster.cairn(&["rm-cs", &id, "-f"]);
@@ -151,7 +152,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
 /// Refused or put off, as the leader has noticed or not.
 #[test]
 fn no_metadata_server_leaves_beside_one_that_has_just_stopped_answering() {
-    let mut cluster = Cluster::start_with_quorum(HANGS);
+    let mut cluster = Cluster::start_with_archive(HANGS);
     let leader = cluster.leader();
     let followers: Vec<u64> = (1..=3).filter(|n| leader != format!("mds{n}")).collect();
     let pid = cluster.processes()[&format!("mds{}", followers[0])];

@@ -51,7 +51,7 @@ fn add(cluster: &Cluster, handle: &Handle, numbers: Range<u32>) {
 #[test]
 #[ignore = "soak"]
 fn commits_and_reads_of_an_idle_cluster_do_not_grow_with_its_volumes_and_files() {
-    let cluster = Cluster::start_with_quorum(HANGS);
+    let cluster = Cluster::start_with_archive(HANGS);
     let handle = Handle::spawn(cluster.client_config()).expect("connect");
     add(&cluster, &handle, 0..1);
     await_rest(&handle, "1 volume");

@@ -57,8 +57,13 @@ fn new_data_takes_the_key_and_the_encoding_of_the_root_or_is_refused() {
     says(&cluster, &format!("snapshot send demo@plain --file {stream}"), &[]);
     let receive = format!("snapshot receive copy --file {stream}");
     run(&cluster, &receive).must_fail("a plain stream", 1, "the stream is not encrypted");
-    for line in ["volume clone demo@plain clone".to_owned(), format!("{receive} --encrypt none")] {
-        says(&cluster, &line, &["is not encrypted, although the root", "does not have the encoding"]);
+    assert_eq!(json_of(&cluster, "volume clone demo@plain clone")["encryption_key"], key);
+    for line in ["volume clone demo@plain plain-clone", &receive] {
+        says(
+            &cluster,
+            &format!("{line} --encrypt none"),
+            &["is not encrypted, although the root", "does not have the encoding"],
+        );
     }
     cluster.run_by_hand("s3", &["s3", "serve", "--listen", &format!("127.0.0.1:{}", cairn_testkit::reserve_port())]);
     says(&cluster, "s3 user create app", &[]);

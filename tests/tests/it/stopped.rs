@@ -188,7 +188,7 @@ fn a_stopped_export_and_mount_write_no_more_when_others_took_over() {
 
 #[test]
 fn a_command_waits_for_metadata_servers_that_are_stalled_and_says_so() {
-    let cluster = Cluster::start_with_quorum(HANGS);
+    let cluster = Cluster::start_with_archive(HANGS);
     let signal = |number| (1..=3).for_each(|n| process::signal(cluster.processes()[&format!("mds{n}")], number));
     signal(libc::SIGSTOP);
     let mut command = cluster.command(process::binary());

@@ -46,6 +46,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/server/mds", &["by_hand", "crash", "disaster", "full_mds", "joining", "simulator"]),
     ("crates/server/meta", &["compat::fixtures", "compat::schema", "events", "guards", "simulator"]),
     ("crates/server/store", &["compat::fixtures", "crash", "scrub", "simulator"]),
+    ("crates/services/archive", &["disaster"]),
     ("crates/services/agent", &["ha", "inspect", "snapshots::backups", "snapshots::faults"]),
     ("crates/services/alerts", &["alerts"]),
     ("crates/services/attach", &["attach", "guests", "hand_over", "nbd", "simulator", "vhost"]),

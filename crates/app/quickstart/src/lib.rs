@@ -74,6 +74,9 @@ pub struct QuickstartArgs {
     /// Does not start the S3 gateway.
     #[arg(long)]
     no_s3: bool,
+    /// Switches the archive of the metadata log off, so that the chunk servers hold only your data.
+    #[arg(long)]
+    no_log_archive: bool,
     /// Starts so many clusters, as members of one multi-cluster. The others are `quickstart2` and so on, in
     /// directories of those names below --dir, and each takes 16 more ports.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=4))]
@@ -163,6 +166,12 @@ fn start_and_serve(
     layout.write_environment(&nbd_uri(layout), mount, None, &[])?;
     let stat = Startup { layout, context, children, stop, fresh, has_demo: true }.run()?;
     ownership::give_root_to_caller(context)?;
+    if args.no_log_archive {
+        let pairs = vec![(cairn_wire::mds::parameters::LOG_ARCHIVE.to_owned(), "0".to_owned())];
+        context.with_cluster(async |client, _| {
+            Ok(client.call(cairn_wire::mds::MdsRequest::ConfigSet { pairs }).await?)
+        })?;
+    }
     let api = api::start(layout, context, children)?;
     let has_targets = !args.no_targets;
     // Before the front ends, which follow moves only in a cluster that has a bridge.

@@ -12,7 +12,6 @@ use cairn_export::keys::{KeyReference, S3_KEY, root_key};
 use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
 use cairn_service::{Batch, Local};
 use cairn_wire::mds::encryption::KeyId;
-use std::sync::Arc;
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -37,16 +36,18 @@ fn defaults_to(bucket: &Bucket, name: &str, id: &str) -> bool {
 }
 
 impl Catalog {
-    async fn owner_of(&self, bucket: &Bucket) -> Result<Option<Arc<Owner>>, cairn_service::Error> {
+    async fn owner_of(&self, bucket: &Bucket) -> Result<Option<Owner>, cairn_service::Error> {
         let view = self.view();
         let Some(project) = view.user(&bucket.owner).await?.and_then(|user| user.project.clone()) else {
             return Ok(None);
         };
         let key = format!("owner {project}");
-        let read = async move |local: Local| {
-            key_rule::owner(&local.cluster, &project).await.map_err(cairn_admin::Error::into_service)
+        let read = async move |local: Local| match key_rule::owner(&local.cluster, &project).await {
+            // The recovery of a site restores projects after their data.
+            Err(error) if error.is_not_found() => Ok(None),
+            found => found.map(Some).map_err(cairn_admin::Error::into_service),
         };
-        view.derived(key, self.handle().run(read)).await.map(Some)
+        Ok(Option::clone(&*view.derived(key, self.handle().run(read)).await?))
     }
 
     /// The key that the objects of this bucket get from its owner's project, unless they choose another of its keys.
@@ -64,14 +65,14 @@ impl Catalog {
         let key = match source {
             Some(KeySource::Customer) => return Ok(None),
             Some(KeySource::Named(key, _)) => *key,
-            Some(KeySource::Store) | None => return Ok(key_rule::check(owner.as_deref(), None, None).err()),
+            Some(KeySource::Store) | None => return Ok(key_rule::check(owner.as_ref(), None, None).err()),
         };
         let read = async move |local: Local| {
             key_rule::customer_of(&local.cluster, key).await.map_err(cairn_admin::Error::into_service)
         };
         let customer = self.view().derived(format!("customer {key}"), self.handle().run(read)).await?;
         // The name of another customer is not the client's business.
-        let refusal = key_rule::check(owner.as_deref(), Some(key), customer.as_deref()).err();
+        let refusal = key_rule::check(owner.as_ref(), Some(key), customer.as_deref()).err();
         Ok(refusal.map(|_| "the bucket's owner may not use this key".to_owned()))
     }
 

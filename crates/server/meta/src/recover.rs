@@ -405,6 +405,7 @@ impl Recovery<'_> {
         for (cs, server) in self.meta.fleet.servers.iter_mut().filter(|(_, server)| !server.dropped) {
             if !self.read.contains(cs) {
                 missing.insert(*cs, server.repository.clone());
+                self.report.shows_later_changes |= self.options.removed.contains(cs);
                 // Its data may be older or newer than that of the others. Only another recovery can decide.
                 server.store = NO_STORE;
             }

@@ -130,3 +130,27 @@ pub(crate) fn find(archive: VolumeId, chunk: &[u8]) -> impl Iterator<Item = (usi
 pub fn frames_in(archive: VolumeId, chunk: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     find(archive, chunk).map(|(_, frame)| frame.bytes.to_vec())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ARCHIVE: VolumeId = VolumeId(cairn_wire::mds::archive::ARCHIVE_BIT + 7);
+
+    #[test]
+    fn a_frame_that_is_cut_or_changed_is_not_found_and_only_its_key_opens_it() {
+        let [key, other] = [1, 2].map(|byte| MasterKey::new([byte; 32]));
+        let sealer = Sealer { secret: "s".to_owned(), key, escrow: vec![3; 9] };
+        let label = Label::Page { base: 5, number: 6 };
+        let block = seal(ARCHIVE, label, &"content", &sealer, true);
+        let frame = Frame::parse(&block).unwrap();
+        assert_eq!((frame.header.label, frame.open(&sealer.key)), (label, Some("content".to_owned())));
+        assert_eq!(frame.open::<String>(&other), None);
+        assert_eq!(frames_in(VolumeId(ARCHIVE.0 + 1), &block).count(), 0);
+        for at in 0..frame.bytes.len() {
+            let mut changed = block.clone();
+            changed[at] ^= 0x80;
+            assert!(Frame::parse(&changed).is_none() && Frame::parse(&block[..at]).is_none(), "byte {at}");
+        }
+    }
+}

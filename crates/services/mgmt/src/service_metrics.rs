@@ -203,7 +203,7 @@ fn log_archive(out: &mut Families, archive: Option<cairn_admin::log_archive::Log
     let help = "For how long a change of the metadata has waited for the log archive.";
     let family = out.gauge("log_archive_lag_seconds", &[], help);
     if let Some(archive) = archive.filter(|archive| archive.replicas > 0) {
-        family.set(Vec::new(), archive.lag_seconds as f64);
+        family.set(Vec::new(), archive.lag_seconds);
     }
 }
 

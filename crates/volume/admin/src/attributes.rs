@@ -61,6 +61,25 @@ pub async fn set(
     local: &Local,
     top: InodeId,
     name: &str,
+    pairs: Vec<(String, String)>,
+    recursive: bool,
+    change: &mut AttributeChange,
+) -> Result<()> {
+    if let Some((_, name)) = pairs.iter().rfind(|(key, _)| key == "encryption")
+        && local.client.ask(ask::GetAttr { inode: top }).await?.kind == cairn_wire::mds::InodeKind::Directory
+    {
+        let key = if name == "none" { None } else { Some(keys::id_of(local, name).await?) };
+        crate::key_rule::admit_directory(local, top, key).await?;
+    }
+    set_on_copy(local, top, name, pairs, recursive, change).await
+}
+
+/// As [`set`], for a restored copy. Its data keeps the key of its owner, wherever the copy is.
+#[boxed]
+pub async fn set_on_copy(
+    local: &Local,
+    top: InodeId,
+    name: &str,
     mut pairs: Vec<(String, String)>,
     recursive: bool,
     change: &mut AttributeChange,
@@ -72,11 +91,6 @@ pub async fn set(
         key_ids.push(id);
     }
     let client = &local.client;
-    if pairs.iter().any(|(key, _)| key == "encryption")
-        && client.ask(ask::GetAttr { inode: top }).await?.kind == cairn_wire::mds::InodeKind::Directory
-    {
-        crate::key_rule::admit_directory(local, top, key_ids.last().copied()).await?;
-    }
     let mut queue = vec![top];
     let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
     while let Some(inode) = queue.pop() {

@@ -68,7 +68,7 @@ pub async fn create_for_copy(
 
 /// The key of a new volume: the one that is named, or else that of its project, or that of the root directory.
 #[boxed]
-pub(crate) async fn choose_key(local: &Local, named: Option<&str>, change: &VolumeChange) -> Result<Option<KeyId>> {
+pub async fn choose_key(local: &Local, named: Option<&str>, change: &VolumeChange) -> Result<Option<KeyId>> {
     let project = plans::project_of_new(local, change).await?;
     let Some(name) = named else {
         let owned = match &project {

@@ -1,7 +1,7 @@
 //! Reads what [the rule for the key of new data](cairn_wire::mds::key_rule) needs, and applies it to volumes and
 //! directories.
 
-use crate::{Error, Local, Result, directories, plans, projects};
+use crate::{Error, Local, Result, directories, plans, projects, trash};
 use cairn_export::Cluster;
 use cairn_export::keys::root_key;
 use cairn_macros::boxed;
@@ -47,6 +47,16 @@ pub(crate) async fn admit(cluster: &Cluster, project: Option<&str>, key: Option<
     check(owner.as_ref(), key, customer.as_deref()).map_err(Error::Refused)
 }
 
+/// The key that a restored copy needs in a project, if it cannot keep the one that its data had.
+#[boxed]
+pub async fn replacement(cluster: &Cluster, project: &str, former: Option<KeyId>) -> Result<Option<KeyId>> {
+    let owner = owner(cluster, project).await?;
+    match owner.default_key() {
+        Some(key) if check(Some(&owner), former, None).is_err() => Ok(Some(key)),
+        _ => admit(cluster, Some(project), former).await.map(|()| None),
+    }
+}
+
 /// The key of a volume.
 pub(crate) async fn key_of(cluster: &Cluster, volume: VolumeId) -> Result<Option<KeyId>> {
     Ok(cluster.details(&[volume]).await?.remove(0).tags.get(KEY_TAG).and_then(|id| KeyId::parse(id)))
@@ -89,8 +99,13 @@ pub(crate) async fn check_holdings(
     };
     for (volume, details) in volumes.iter().zip(local.cluster.details(volumes).await?) {
         if check(Some(owner), details.tags.get(KEY_TAG).and_then(|id| KeyId::parse(id)), None).is_err() {
-            let name = local.cluster.volume(&volume.0.to_string()).await?.name;
-            return Err(refuse(format!("volume {name}"), "replace it by a clone or a copy with `--encrypt KEY`"));
+            let info = local.cluster.volume(&volume.0.to_string()).await?;
+            let remedy = if trash::contains(&info) {
+                "purge it from the trash"
+            } else {
+                "replace it by a clone or a copy with `--encrypt KEY`"
+            };
+            return Err(refuse(format!("volume {}", info.name), remedy));
         }
     }
     let Some(path) = directory else { return Ok(()) };

@@ -32,8 +32,8 @@ pub enum State {
 pub struct LogArchive {
     /// Its state.
     pub state: State,
-    /// For how long a change has waited to be archived.
-    pub lag_seconds: u64,
+    /// For how long a change has waited to be archived. Zero if the archive has all.
+    pub lag_seconds: f64,
     /// The number of its replicas.
     pub replicas: u8,
 }
@@ -49,7 +49,7 @@ impl From<ArchiveStatus> for LogArchive {
             ArchiveStatus { is_reported: false, .. } => State::Missing,
             _ => State::Current,
         };
-        Self { state, lag_seconds: lag.as_secs(), replicas: status.replicas }
+        Self { state, lag_seconds: lag.as_secs_f64(), replicas: status.replicas }
     }
 }
 

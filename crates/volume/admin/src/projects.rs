@@ -10,7 +10,7 @@ use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::ask;
-use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange};
 use cairn_wire::mds::encryption::KEY_TAG;
 pub use cairn_wire::mds::projects::Right;
 use cairn_wire::mds::projects::{self as wire, KeyState, LimitedHost, PROJECT_TAG, ProjectRequest, ProjectUsage};
@@ -242,7 +242,7 @@ async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, 
     if let Some(stored) = store.get::<Stored>(&plans::stored_key(&name)).await?.filter(|it| it.value.quota != quota) {
         store.commit(Batch::new().put(stored.key, &Stored { quota, ..stored.value })).await?;
     }
-    if let Some((path, key)) = default.filter(|_| !terms.own_settings) {
+    if let Some((path, key)) = default.filter(|_| changes_keys && !terms.own_settings) {
         let refused = |why| Error::Refused(format!("the files in {path} do not get the project's key: {why}"));
         encrypt_directory(local, &path, key.to_string()).await.map_err(|why| Error::Partial(refused(why).into()))?;
     }
@@ -271,6 +271,17 @@ pub async fn remove(local: &Local, name: &str) -> Result<()> {
     call(&local.client, ProjectRequest::Delete { name: name.to_owned() }).await?;
     forget(local, name).await?;
     tell_gateways(local).await
+}
+
+/// Gives a project the restored volumes that it had, with whichever keys they had there.
+#[boxed]
+pub async fn take_back(local: &Local, project: &str, restored: &[VolumeId]) -> Result<()> {
+    for &volume in restored {
+        let tags = vec![(PROJECT_TAG.to_owned(), Some(project.to_owned()))];
+        let change = VolumeChange { tags, ..VolumeChange::default() };
+        local.cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await?;
+    }
+    Ok(())
 }
 
 /// Moves the named volumes, and those that have all `tags`, into a project or out of theirs. Returns their names.

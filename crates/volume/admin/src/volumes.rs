@@ -349,18 +349,16 @@ pub async fn clone(
     name: Option<String>,
     snapshot: &SnapshotInfo,
     key: Option<&str>,
-    mut change: VolumeChange,
+    change: VolumeChange,
 ) -> Result<VolumeId> {
     let cluster = &local.cluster;
-    check_not_reserved(name.as_deref())?;
-    sectors::check(&change)?;
-    qos::check_change(&change)?;
-    sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
-    plans::apply_to_clone(cluster, snapshot.volume, &mut change).await?;
     snapshots::finish(cluster, snapshot).await?;
     let own = cluster.encryption(ChainOf::Layer(snapshot.layer)).await?.map(|it| it.key);
     let chosen = match (own, key) {
-        (Some(own), None) => Some(own),
+        (Some(own), None) => {
+            key_rule::admit(cluster, plans::project_of_new(local, &change).await?.as_deref(), Some(own)).await?;
+            Some(own)
+        }
         _ => inheritance::choose_key(local, key, &change).await?,
     };
     let source = match (own, chosen) {
@@ -368,11 +366,34 @@ pub async fn clone(
         _ if own == chosen => VolumeSource::Clone(snapshot.layer),
         _ => return Err(Error::Invalid("a clone of an encrypted snapshot has its key, and no other".to_owned())),
     };
-    let volume = add(cluster, ask::catalog::Create { name, source, change }).await?;
-    cluster.record_head(volume).await;
+    let volume = add_clone(cluster, name, snapshot, source, change).await?;
     if let VolumeSource::EncryptedClone(_, encryption) = source {
         keys::confirm_use(local, encryption.key).await?;
     }
+    Ok(volume)
+}
+
+/// As [`clone`], for the test of a recovery. The clone is encrypted as the snapshot is, whoever owns that.
+#[boxed]
+pub async fn clone_for_test(cluster: &Cluster, name: String, snapshot: &SnapshotInfo) -> Result<VolumeId> {
+    snapshots::finish(cluster, snapshot).await?;
+    add_clone(cluster, Some(name), snapshot, VolumeSource::Clone(snapshot.layer), VolumeChange::default()).await
+}
+
+async fn add_clone(
+    cluster: &Cluster,
+    name: Option<String>,
+    snapshot: &SnapshotInfo,
+    source: VolumeSource,
+    mut change: VolumeChange,
+) -> Result<VolumeId> {
+    check_not_reserved(name.as_deref())?;
+    sectors::check(&change)?;
+    qos::check_change(&change)?;
+    sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
+    plans::apply_to_clone(cluster, snapshot.volume, &mut change).await?;
+    let volume = add(cluster, ask::catalog::Create { name, source, change }).await?;
+    cluster.record_head(volume).await;
     Ok(volume)
 }
 
@@ -401,8 +422,8 @@ async fn info(cluster: &Cluster, volume: VolumeId) -> Result<VolumeInfo> {
 pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
     sectors::check(&change)?;
     qos::check_change(&change)?;
-    if let Some(project) = plans::named_project(&change) {
-        key_rule::admit(cluster, Some(&project), key_rule::key_of(cluster, volume).await?).await?;
+    if let Some((_, project)) = change.tags.iter().rfind(|(key, _)| key == cairn_wire::mds::projects::PROJECT_TAG) {
+        key_rule::admit(cluster, project.as_deref(), key_rule::key_of(cluster, volume).await?).await?;
     }
     cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await?;
     Ok(())

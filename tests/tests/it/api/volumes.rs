@@ -155,13 +155,20 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
     let hidden = blue.get(&format!("/preconditions?path=/volumes/{}&fields=name", other["id"])).expect(200);
     assert_eq!(hidden["items"], json!([]));
 
+    let document = admin.get("/openapi.json").expect(200);
+    let takes_name = |method: &str, route: &str| {
+        let schema = &document["paths"][route][method.to_lowercase()]["requestBody"]["content"]["application/json"];
+        let named = schema["schema"]["$ref"].as_str().and_then(|name| document.pointer(&name[1..]));
+        named.is_some_and(|schema| schema["properties"]["name"].is_object())
+    };
     // Every operation, also those that are added later: it is refused, or it shows nothing of the others.
     for (method, route) in super::operations(&admin) {
         let path = route.replace("{volume}", &other["id"].to_string()).replace("{name}", "s").replace("{id}", &job);
         let body = match route.rsplit('/').next() {
             Some("resize") => json!({"size": 2 * MIB}),
             Some("rollback") => json!({"snapshot": "s"}),
-            _ => json!({"name": "t"}),
+            _ if takes_name(&method, &route) => json!({"name": "t"}),
+            _ => json!({}),
         };
         if matches!(&route["/api/v1".len()..], "/session" | "/session/sso" | "/events/stream" | "/usage") {
             continue;

@@ -3,6 +3,7 @@
 use super::{MIB, Sites};
 use cairn_tests::hosts::{self, Fabric, Loss, Network};
 use cairn_tests::process::{HANGS, poll};
+use serde_json::json;
 
 #[test]
 fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
@@ -31,6 +32,11 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let issued = invitation["expires_ns"].as_u64().expect("a time") - 3_600_000_000_000;
     poll("a second passes", HANGS, || (cairn_env_real::clock::wall_ns() > issued + 1_000_000_000).then_some(()));
     b.refused(&format!("peer add {}", brief.trim()), "used already or has expired");
+    let token = a.json("token create inviter --role admin");
+    let invited = a.api().with_token(token["token"].as_str().expect("a token")).post("/peer-invitations", json!({}));
+    let add = format!("peer add {}", invited.expect(201)["token"].as_str().expect("a token"));
+    a.done(&format!("token delete {}", token["id"].as_str().expect("an id")));
+    b.refused(&add, "has ended with the credential");
 
     b.refused("cluster cmd quickstart volume list", "not a member");
     b.refused("-M volume info demo", "no member has");
@@ -51,7 +57,7 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     disk.write(&mut content, 4096..MIB + 4096);
     disk.assert_content(&content);
     b.refused("volume resize shared 1G", "resize its original");
-    b.api().post("/volumes/shared/resize", serde_json::json!({"size": 1 << 30})).expect_problem(409, "refused");
+    b.api().post("/volumes/shared/resize", json!({"size": 1 << 30})).expect_problem(409, "refused");
     b.refused("volume delete shared --yes", "is in use by");
     let info = b.done("volume info shared");
     let id = a.json("volume info shared")["global_id"].clone();

@@ -111,5 +111,6 @@ fn a_claim_is_encrypted_once_a_node_has_its_key() {
     assert_eq!(first_block(&cluster, &id), [0; 4096], "the key that the service has loaded opens the volume");
     let plain = controller.create(&create_request("pvc-plain", 1)).volume_id;
     let clone = CreateVolumeRequest { parameters: request.parameters.clone(), ..clone_request("pvc-3", 1, &plain) };
-    controller.must_fail(CREATE, &clone, Code::InvalidArgument, "does not have key main");
+    controller.create(&clone);
+    assert_eq!(&volumes(&cluster, "pvc-3")[0]["encryption_key"], key, "the clone of a plain claim");
 }

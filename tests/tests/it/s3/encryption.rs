@@ -115,3 +115,27 @@ fn objects_are_encrypted_as_the_client_or_the_bucket_asks() {
     assert_eq!(cluster.json(&["key", "list"]).expect("the keys")[0]["used_by"][0], "bucket kms");
     cluster.cairn(&["key", "delete", "main", "-y"]).must_fail("a key of objects", 1, "in bucket kms needs it");
 }
+
+#[test]
+fn a_customers_uploads_get_its_key_in_old_and_given_buckets_and_nobody_elses_do() {
+    let mut cluster = Cluster::start(HANGS);
+    let ann = S3::first(&mut cluster);
+    let done = |line: &str| cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line);
+    cluster.cairn(&["key", "create", "acme", "--command", "printf %040d 7"]).must_succeed("create a key");
+    done("project create acme");
+    let acme = ann.with_key(&cluster.json(&["s3", "user", "create", "acme", "--project", "acme"]).expect("a user"));
+    acme.put("/earlier", "").ok();
+    let upload = acme.send("POST", "/earlier/parts?uploads", &[], "").ok().all("UploadId").remove(0);
+    let _ = ["/given", "/own"].map(|bucket| ann.put(bucket, "").ok());
+    done("project set acme --key acme");
+    done("s3 bucket set-owner given acme");
+    let body = "a confidential sentence. ".repeat(4000);
+    for target in ["/earlier/contract", "/given/contract"] {
+        assert_eq!(acme.put(target, &body).ok().header(ALGORITHM), "aws:kms");
+        assert!(acme.get(target).ok().text() == body);
+    }
+    acme.put(&format!("/earlier/parts?uploadId={upload}&partNumber=1"), &body).fails(403, "AccessDenied");
+    ann.send("PUT", "/own/object", &[(ALGORITHM, "aws:kms"), (KEY_ID, "acme")], "").fails(403, "AccessDenied");
+    ann.put("/own/plain", "an ordinary sentence").ok();
+    assert_eq!(stores_contain(cluster.dir(), [&b"an ordinary sentence"[..], b"confidential"]), [true, false]);
+}

@@ -9,6 +9,20 @@ fn done(cluster: &Cluster, line: &str) -> String {
     cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line)
 }
 
+/// Loses all metadata servers, and recovers from a backup alone.
+fn recover(cluster: &mut Cluster, backup: &str) {
+    cluster.kill_everything();
+    let dir = cluster.dir().display().to_string();
+    let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
+    (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
+    let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
+    let port = &state["mds_ports"][0];
+    done(cluster, &format!("metadata recover -r {dir}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}"));
+    ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
+    cluster.stat();
+}
+
 #[test]
 #[ignore = "soak"]
 fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
@@ -39,16 +53,7 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     ann.put("/web/late", late.as_bytes()).ok();
     ann.put("/new", b"").ok();
     ann.put("/new/late", late.as_bytes()).ok();
-    cluster.kill_everything();
-    let dir = cluster.dir().display().to_string();
-    let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
-    (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
-    let servers = ["cs1", "cs2", "cs3", "cs4"];
-    let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
-    let port = &state["mds_ports"][0];
-    done(&cluster, &format!("metadata recover -r {dir}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}"));
-    ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
-    cluster.stat();
+    recover(&mut cluster, &backup);
     let ann = ann.start(&mut cluster, "s3", &[]);
     cluster.run_by_hand("agent", &["agent"]);
     let api = Api::start(&mut cluster, "mgmt2");
@@ -103,4 +108,33 @@ fn recovered_permissions_wait_for_an_operator_and_the_recovered_trash_stays() {
     assert!(tokens.contains("kept") && !tokens.contains("old"), "{tokens}");
     assert!(list("metadata stopped")[0].is_null() && list("nfs export list")[0]["path"] == "/");
     assert!(list("nvme list")[0]["running"] == true && !done(&cluster, "iscsi list").contains("stopped"));
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_split_and_a_lock_that_the_recovered_metadata_lack_still_hold() {
+    let mut cluster = Cluster::start(HANGS);
+    let ann = S3::first(&mut cluster);
+    ann.put("/old", b"").ok();
+    let keys = Vec::from_iter((0..20).map(|number| format!("{number:02}")));
+    keys.iter().for_each(|key| drop(ann.put(&format!("/old/{key}"), key.repeat(9000)).ok()));
+    let backup = cluster.beside("metadata").display().to_string();
+    done(&cluster, &format!("metadata backup {backup}"));
+    done(&cluster, "s3 split --shards 4");
+    let is_split = |cluster: &Cluster| cluster.json(&["s3", "status"]).filter(|status| status["shards_served"] == 4);
+    poll("the shards are split", HANGS, || is_split(&cluster));
+    ann.send("PUT", "/ledger", &[("x-amz-bucket-object-lock-enabled", "true")], b"").ok();
+    let checksum = ("content-md5", "ndTkYSaMgDT1yFZOFVxnpg==");
+    ann.send("PUT", "/ledger/year", &[("x-amz-object-lock-legal-hold", "ON"), checksum], b"x").ok();
+    recover(&mut cluster, &backup);
+    done(&cluster, "metadata resume --all");
+    let ann = ann.start(&mut cluster, "s3", &[]);
+    poll("the split is completed", HANGS, || is_split(&cluster));
+    assert_eq!(ann.get("/old?list-type=2").ok().all("Key"), keys);
+    keys.iter().for_each(|key| assert!(ann.get(&format!("/old/{key}")).ok().text() == key.repeat(9000)));
+    let found = poll("the new bucket is back", HANGS, || {
+        let buckets = cluster.json(&["s3", "bucket", "list"])?;
+        buckets.as_array()?.iter().filter_map(|it| it["name"].as_str()).find(|it| *it != "old").map(str::to_owned)
+    });
+    cluster.cairn(&["s3", "bucket", "delete", &found, "--yes"]).must_fail("a locked version", 1, "lock");
 }

@@ -367,10 +367,11 @@ fn a_policy_keeps_its_count_and_alerts_tell_of_late_and_damaged_backups() {
     admin.post("/backup-policies", policy).expect(201);
     poll("the policy runs by itself", HANGS, || (backups(&cluster, "a").len() == 2).then_some(()));
     let oldest = text(&backups(&cluster, "a")[1]["id"]);
-    for _ in 0..2 {
-        done(&cluster, "job wait");
+    // The second run finds the first unfinished, and must still have what was written since.
+    done(&cluster, "job wait");
+    for options in [" --no-wait", ""] {
         disk.write(MIB, 4 * KIB);
-        done(&cluster, "backup policy run p");
+        done(&cluster, &format!("backup policy run p{options}"));
     }
     done(&cluster, "job wait");
     let ids = Vec::from_iter(operator.list("/backup-targets/nas/backups").iter().map(|it| text(&it["id"])));

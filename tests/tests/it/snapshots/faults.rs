@@ -181,7 +181,7 @@ fn chains_are_recovered_after_all_metadata_are_lost() {
 
     let dir = cluster.dir().display().to_string();
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
-    for source in [format!(" --from-backup {backup}"), String::new()] {
+    for source in [format!(" --from-backup {backup} --accept-new-volumes"), String::new()] {
         cluster.kill_everything();
         (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
         let servers = CHUNK_SERVERS.map(|label| format!("{dir}/{label}")).join(" ");

@@ -57,10 +57,10 @@ pub fn run(context: &Context, command: &MetadataCommand) -> Result<Report> {
 fn show_archive(context: &Context) -> Result<Report> {
     let archive = context.with_cluster(async |client, _| Ok(log_archive::status(client).await?))?;
     let LogArchive { state, lag_seconds, replicas } = archive;
-    let remedy = "start an agent, or see with `cairn agent show log-archive` why it does not write";
+    let remedy = "it needs an agent and free space, and `cairn agent show log-archive` says what fails";
     let text = match state {
         State::Current => format!("The log archive is current, and has {replicas} replica(s)."),
-        State::Behind => format!("The log archive is {lag_seconds} s behind; {remedy}."),
+        State::Behind => format!("The log archive is {lag_seconds:.0} s behind; {remedy}."),
         State::Missing => format!("No agent has written the log archive yet; {remedy}."),
         State::Off => "The log archive is switched off by mds.log_archive.".to_owned(),
         State::Unavailable => "The log archive needs a chunk server, and `cairn upgrade --finalize`.".to_owned(),

@@ -152,7 +152,8 @@ pub(crate) fn refuse_if_layered(tx: &Tx, volume: VolumeId) -> Result<(), MdsErro
              `cairn nbd serve`"
         )));
     }
-    if inode.kind == InodeKind::Volume && (inode.is_hidden() || layers::extras(tx, volume).head.is_some()) {
+    let is_layer = inode.is_hidden() && !cairn_wire::mds::archive::is_archive(volume);
+    if inode.kind == InodeKind::Volume && (is_layer || layers::extras(tx, volume).head.is_some()) {
         return Err(MdsError::Refused(format!(
             "{volume} has snapshots or is a clone, and this program cannot read layers: open it through \
              cairn-export, or with `cairn nbd serve`"

@@ -42,7 +42,7 @@ pub(super) fn slow_chunks(view: &View) -> Vec<Condition> {
 }
 
 pub(super) fn log_archive(view: &View) -> Vec<Condition> {
-    if view.log_archive.lag_seconds < cairn_wire::mds::archive::LAG_MAX.as_secs() {
+    if view.log_archive.lag_seconds < cairn_wire::mds::archive::LAG_MAX.as_secs_f64() {
         return Vec::new();
     }
     let cause = "No agent writes the archive of the metadata log, or the cluster has no space for its next base.";

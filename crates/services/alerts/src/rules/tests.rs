@@ -220,7 +220,7 @@ const CASES: &[Case] = &[
     (|v| v.clocks.step_seconds = Some(-90_000), "clock-stepped WARNING"),
     (|v| v.risks.colocated_example = Some("volume vm".into()), "replicas-colocated WARNING"),
     (|v| v.risks.slow_example = Some("volume vm".into()), "fast-replicas-missing WARNING"),
-    (|v| v.log_archive.lag_seconds = 10, "log-archive-behind WARNING"),
+    (|v| v.log_archive.lag_seconds = 10.0, "log-archive-behind WARNING"),
     (|v| v.risks.lost_writes = vec![(MdsId(3), 0)], "metadata-writes-lost:3 WARNING"),
     (|v| v.risks.lost_writes = vec![(MdsId(2), 0), (MdsId(3), 0)],
         "metadata-writes-lost:2 CRITICAL, metadata-writes-lost:3 CRITICAL"),

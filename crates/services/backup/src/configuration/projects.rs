@@ -95,8 +95,8 @@ impl SavedProject {
     async fn assign(&self, local: &Local, restored: &[VolumeId]) -> Result<()> {
         let details = local.cluster.details(restored).await?;
         let free = restored.iter().zip(details).filter(|(_, details)| !details.tags.contains_key(PROJECT_TAG));
-        let ids = Vec::from_iter(free.map(|(volume, _)| volume.0.to_string()));
-        projects::assign(local, Some(&self.name), &ids, &[], false).await.map(drop)
+        let ids = Vec::from_iter(free.map(|(volume, _)| *volume));
+        projects::take_back(local, &self.name, &ids).await
     }
 }
 

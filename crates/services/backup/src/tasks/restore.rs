@@ -9,12 +9,13 @@ use crate::{Error, Result, keys, owned};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::arrivals::Place;
 use cairn_admin::dependents::VM_TAG;
-use cairn_admin::{Local, inheritance, qos, sectors, settings, templates, trash, volumes};
+use cairn_admin::{Local, inheritance, key_rule, qos, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::compression::{COMPRESSION, Compression};
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::{MdsError, VolumeInfo, ask};
@@ -125,7 +126,7 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let mut checkpoint = match resumed {
         Some(checkpoint) => checkpoint,
         None => {
-            let volume = create(local, &temporary, manifest.size, &task.settings).await?.0;
+            let volume = create(local, &temporary, manifest.size, &settings_in_project(local, task).await?).await?.0;
             Checkpoint { volume, offset: 0, holes: Holes::default() }
         }
     };
@@ -139,6 +140,21 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     join_project(attempt, task, VolumeId(checkpoint.volume)).await?;
     reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await?;
     checkpoint.outcome(&attempt.job.volume)
+}
+
+async fn project_of<'a>(local: &Local, task: &'a Restore) -> Result<Option<&'a String>> {
+    Ok(task.project.as_ref().or(owned::former_project(local, &task.backup.series, &task.settings.tags).await?))
+}
+
+/// The backup may be older than the key of the project that the volume will join.
+async fn settings_in_project(local: &Local, task: &Restore) -> Result<VolumeSettings> {
+    let mut settings = task.settings.clone();
+    if let Some(project) = project_of(local, task).await? {
+        let former = settings.encryption_key.as_deref().and_then(KeyId::parse);
+        let replacement = key_rule::replacement(&local.cluster, project, former).await?;
+        settings.encryption_key = replacement.map(|key| key.to_string()).or(settings.encryption_key);
+    }
+    Ok(settings)
 }
 
 /// Gives the warnings that a new volume would get, and names what the original had and the copy lacks.
@@ -249,8 +265,7 @@ async fn fill(
 /// A full quota fails only a restore that has named the project.
 async fn join_project(attempt: &Attempt, task: &Restore, volume: VolumeId) -> Result<()> {
     let local = &attempt.local;
-    let former = owned::former_project(local, &task.backup.series, &task.settings.tags).await?;
-    let Some(name) = task.project.as_ref().or(former) else { return Ok(()) };
+    let Some(name) = project_of(local, task).await? else { return Ok(()) };
     let change = VolumeChange { tags: vec![(PROJECT_TAG.to_owned(), Some(name.clone()))], ..VolumeChange::default() };
     match volumes::set(&local.cluster, volume, change).await {
         Err(cairn_admin::Error::Service(error)) if matches!(error.mds(), Some(MdsError::NoSpace(_))) => {

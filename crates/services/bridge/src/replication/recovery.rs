@@ -9,7 +9,6 @@ use cairn_env_real::clock::wall_ns;
 use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_types::VolumeId;
-use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -182,7 +181,7 @@ async fn clone_all(site: &Site, points: &[SnapshotInfo], suffix: &str) -> Result
     let mut clones = Vec::new();
     for point in points {
         let volume = format!("{}{suffix}", point.volume_name);
-        volumes::clone(&site.local, Some(volume.clone()), point, None, VolumeChange::default()).await?;
+        volumes::clone_for_test(&site.cluster, volume.clone(), point).await?;
         let tested = LastTest { tested_ns: wall_ns(), point: point.label.name.clone() };
         site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
         let point_ns = point.label.created_ns;

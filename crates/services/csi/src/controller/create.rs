@@ -127,7 +127,7 @@ impl Controller {
         let name = Some(name.to_owned());
         let size = range.for_empty(needs.size_min())?;
         change.tags.extend(needs.new_file_system().map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it.to_owned()))));
-        Ok(match self.wanted_key(key).await? {
+        Ok(match self.wanted_key(key, &change).await? {
             Some(key) => {
                 volumes::create_encrypted(&self.local, name, size, &self.usable_key(&key).await?, change).await?
             }
@@ -135,12 +135,12 @@ impl Controller {
         })
     }
 
-    /// The key that the class names, or else that of the root directory.
-    async fn wanted_key(&self, named: Option<String>) -> Result<Option<String>> {
-        Ok(match named {
-            Some(key) => (key != inheritance::NO_KEY).then_some(key),
-            None => inheritance::root_key(&self.local.cluster).await?.map(|key| key.to_string()),
-        })
+    /// The key that the class names, or else that of any new volume in its project.
+    async fn wanted_key(&self, named: Option<String>, change: &VolumeChange) -> Result<Option<String>> {
+        if let Some(name) = named.as_ref().filter(|name| *name != inheritance::NO_KEY) {
+            self.usable_key(name).await?;
+        }
+        Ok(inheritance::choose_key(&self.local, named.as_deref(), change).await?.map(|key| key.to_string()))
     }
 
     async fn create_clone(
@@ -174,7 +174,7 @@ impl Controller {
         change.tags.extend(fs_type.map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it))));
         let wanted = match &origin.encryption_key {
             Some(_) => key.filter(|key| key != inheritance::NO_KEY),
-            None => self.wanted_key(key).await?,
+            None => self.wanted_key(key, &change).await?,
         };
         let wanted = match wanted {
             Some(key) => Some(self.usable_key(&key).await?),

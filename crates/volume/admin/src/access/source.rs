@@ -1,4 +1,5 @@
-//! The credential with which a token or an invitation was created. That ends with it, and never allows more than it does.
+//! The credential with which a token or an invitation was created. That ends with it, and never allows more than it
+//! does.
 
 use super::{Caller, Role, sso, tokens, users};
 use crate::{Local, Result};

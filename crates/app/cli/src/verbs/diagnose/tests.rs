@@ -184,7 +184,7 @@ fn troubled() -> View {
             ..Default::default()
         }],
         long_chains: vec![LongChain { volume: VolumeId(7), name: "vm 1".into(), depth: 990 }],
-        log_archive: cairn_admin::log_archive::LogArchive { lag_seconds: 60, ..Default::default() },
+        log_archive: cairn_admin::log_archive::LogArchive { lag_seconds: 60.0, ..Default::default() },
         risks: Risks {
             colocated_chunks: 1,
             colocated_example: Some("vm 1".into()),

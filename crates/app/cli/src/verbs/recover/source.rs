@@ -109,3 +109,23 @@ fn read_given(args: &RecoverArgs, name: &str) -> Result<Option<OldState>> {
     }
     Ok(Some(OldState { origin, is_current: false, pairs, cluster, reach }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_wire::mds::{MdsReply, MdsRequest};
+
+    #[test]
+    fn a_stored_archive_of_version_1_is_replayed_with_the_last_password() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/fixtures/log-archive-1.scan");
+        let scanned = super::super::scan::decode(&std::fs::read(file).unwrap(), "quickstart").unwrap();
+        let found = Found::new(&scanned.archive.frames, scanned.archive.needs);
+        let archive = found.archives().remove(0);
+        let replay = |password| archive.replay(&ClusterKey::derive("quickstart", password).unwrap(), None);
+        assert_eq!(replay("another password").err(), Some(ReplayError::Locked));
+        let meta = Meta::open_at(Box::new(replay("the password of the fixture").unwrap()), Level::CURRENT);
+        let listed = meta.query(&MdsRequest::VolumeList { after: String::new(), limit: 9 });
+        let Ok(MdsReply::Volumes { volumes, .. }) = listed else { panic!("{listed:?}") };
+        assert!(archive.is_current && volumes.iter().any(|it| it.name == "renamed" && it.size == 3 << 20));
+    }
+}

@@ -140,7 +140,7 @@ impl Namespace<'_> {
         };
         let pairs = vec![("encryption".to_owned(), name)];
         let subject = "a restored directory";
-        Ok(attributes::set(self.0, directory, subject, pairs, false, &mut AttributeChange::default()).await?)
+        Ok(attributes::set_on_copy(self.0, directory, subject, pairs, false, &mut AttributeChange::default()).await?)
     }
 
     pub async fn unlink(self, entry_name: EntryName<'_>) -> Result<()> {
