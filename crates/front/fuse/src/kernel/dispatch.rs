@@ -354,10 +354,12 @@ impl Filesystem for Kernel {
                 }
                 attr_reply(&owner, reply)(result);
             };
+            let done = core.answer_about_inode(caller, Box::new(reply));
+            let done = core.with_times_of_removed_file(id(core, inode), &set, done);
             let set = if core.repeats_cached_mtime(id(core, inode), &set) { SetAttr::default() } else { set };
             let change =
                 if has_chosen_time { Core::set_times_unless_protected } else { Core::setattr_unless_protected };
-            change(core, id(core, inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+            change(core, id(core, inode), set, by, done);
         });
     }
 

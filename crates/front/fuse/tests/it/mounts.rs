@@ -391,3 +391,24 @@ fn syncfs_reaches_the_open_files_of_a_mount_with_any_source() {
         assert_eq!(rustix::fs::syncfs(&file), Err(rustix::io::Errno::IO));
     }
 }
+
+#[test]
+fn syncfs_succeeds_after_files_whose_times_the_kernel_keeps_have_lost_their_names() {
+    let cluster = Cluster::start(78);
+    let Some(other) = TestMount::new(&cluster, "") else { return };
+    let Some(mount) = TestMount::new(&cluster, "writeback") else { return };
+    for name in ["removed", "replaced", "source", "rewritten"] {
+        fs::write(other.path().join(name), name).expect("write");
+    }
+    fs::write(mount.path().join("rewritten"), "here").expect("write");
+    // The mount gives up its lease for this, and with it what it knows of the file.
+    fs::OpenOptions::new().write(true).open(other.path().join("rewritten")).expect("open");
+    let root = fs::File::open(mount.path()).expect("open");
+
+    fs::remove_file(mount.path().join("removed")).expect("remove");
+    assert_eq!(rustix::fs::syncfs(&root), Ok(()));
+    fs::rename(mount.path().join("source"), mount.path().join("replaced")).expect("rename");
+    assert_eq!(rustix::fs::syncfs(&root), Ok(()));
+    fs::remove_file(mount.path().join("rewritten")).expect("remove");
+    assert_eq!(rustix::fs::syncfs(&root), Ok(()));
+}

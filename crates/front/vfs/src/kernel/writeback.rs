@@ -43,6 +43,8 @@ struct KernelInode {
     size: u64,
     /// The modification time that the metadata servers have unless another mount changed the file.
     mtime_ns: u64,
+    /// The modification time that the kernel has sent last, or has created its inode with.
+    cached_mtime_ns: u64,
     /// Attributes with an earlier change time predate this view.
     ctime: Timestamp,
     /// Attribute changes of this mount that are in flight.
@@ -127,6 +129,7 @@ impl KernelInodes {
                 generation: saved.generation,
                 size: saved.size,
                 mtime_ns: saved.mtime.as_nanos(),
+                cached_mtime_ns: saved.mtime.as_nanos(),
                 ctime: saved.ctime,
                 must_replace: saved.must_replace,
                 has_old_mtime: saved.has_old_mtime,
@@ -236,6 +239,7 @@ impl KernelInodes {
             // An extension in flight may reach the new inode.
             known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
             known.mtime_ns = attr.mtime_ns;
+            known.cached_mtime_ns = attr.mtime_ns;
             known.ctime = Timestamp::from_nanos(attr.ctime_ns);
             known.generation = *generation;
             known.must_replace = false;
@@ -277,6 +281,25 @@ impl KernelInodes {
     }
 }
 
+/// What is left to say of a file that is gone.
+fn removed_file(inode: InodeId, known: &KernelInode) -> Stat {
+    let attr = Attr {
+        inode,
+        kind: InodeKind::File,
+        mode: 0,
+        uid: 0,
+        gid: 0,
+        nlink: 0,
+        size: known.size,
+        allocated: 0,
+        rdev: 0,
+        atime_ns: known.cached_mtime_ns,
+        mtime_ns: known.cached_mtime_ns,
+        ctime_ns: known.ctime.as_nanos(),
+    };
+    Stat { attr, ttl: Duration::ZERO }
+}
+
 impl Core {
     /// The entry reply for `stat`. It replaces the kernel's inode if that is outdated and `may_replace` is set.
     pub fn entry(&self, stat: Stat, may_replace: bool) -> Entry {
@@ -314,6 +337,23 @@ impl Core {
                 }
             };
             core.extend(file, Box::new(extended));
+        })
+    }
+
+    /// Wraps the reply to `FUSE_SETATTR`. After an unlink or a rename, the kernel writes back the unchanged time of the
+    /// file that has lost its name. That succeeds although the file is gone, because Linux would keep the error for the
+    /// next syncfs(2).
+    pub fn with_times_of_removed_file(&self, inode: InodeId, set: &SetAttr, done: Done<Stat>) -> Done<Stat> {
+        let Some(known) = self.kernel_inodes.get(inode) else { return done };
+        if let Some(mtime_ns) = set.mtime_ns {
+            self.kernel_inodes.update(inode, |known| known.cached_mtime_ns = mtime_ns);
+        }
+        if *set != (SetAttr { mtime_ns: Some(known.cached_mtime_ns), ..SetAttr::default() }) {
+            return done;
+        }
+        Box::new(move |result| match result {
+            Err(Errno::ENOENT | Errno::ESTALE) => done(Ok(removed_file(inode, &known))),
+            result => done(result),
         })
     }
 
