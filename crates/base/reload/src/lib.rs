@@ -21,10 +21,13 @@ use std::sync::atomic::AtomicBool;
 /// A certificate is reported when it expires within this time. ACME clients renew 30 days before the end.
 pub const EXPIRY_WARNING_SECONDS: u64 = 28 * 86_400;
 
-/// The cryptography of every TLS connection.
-#[expect(deprecated, reason = "it lacks post-quantum key exchange, but aws-lc would not fit the limit on weight")]
+/// The cryptography of every TLS connection. X25519 comes first, because a link's handshake runs on the thread that
+/// serves requests, and P-384 takes several times as long.
+#[expect(deprecated, reason = "it lacks post-quantum key exchange, but aws-lc takes minutes to build")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    use rustls::crypto::ring::{default_provider, kx_group};
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 
 /// Keeps SIGHUP from ending this process. The signal is caught, because a child would inherit one that is ignored.
