@@ -167,6 +167,9 @@ fn restarts_cs(plan: &Plan) -> bool {
 
 pub const PLANTED: &[Planted] = &[
     exactly(bug("acknowledge_before_all_replicas", Invariant::I3, 100)),
+    bug("lane_ignores_refusal", Invariant::I17, 200),
+    bug("lane_keeps_no_write", Invariant::I3, 200),
+    bug("fold_forgets_unanswered", Invariant::I17, 200),
     bug("forget_replica_in_version_change", Invariant::I17, 200),
     bug("restart_not_sent_again", Invariant::I3, 100),
     drawing(CUT_HOSTS, bug("flush_ignores_marks", Invariant::I1, RARE)),

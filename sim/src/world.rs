@@ -634,6 +634,8 @@ impl World {
     }
 
     fn carry_out(&mut self, node: NodeIndex, effects: &mut Effects) {
+        // Simulated links share no memory.
+        effects.reads_for_links.clear();
         for line in effects.log.drain(..) {
             if self.verbose {
                 println!("{:>14.6} {node:?} log: {line}", (self.now as f64) / SECOND as f64);

@@ -104,8 +104,6 @@ pub struct Disk {
     pub(crate) options: DiskOptions,
     pub(crate) filler: Filler,
     pub(crate) warning: Option<String>,
-    /// No device is behind it, so a request cannot hang.
-    pub(crate) is_in_memory: bool,
 }
 
 fn system(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenDiskError {
@@ -207,7 +205,6 @@ impl Disk {
         let warning = (options.direct && !is_direct)
             .then(|| format!("{}: the file system cannot bypass the page cache; latencies will vary", path.display()));
         Ok(Disk {
-            is_in_memory: sys::is_in_memory(&file),
             file,
             path: path.to_owned(),
             size: size / DISK_ALIGNMENT * DISK_ALIGNMENT,

@@ -1,7 +1,7 @@
 //! The real shell: drives any [`cairn_wire::Process`] with sockets, an io_uring and the clocks of this machine.
 //!
-//! One [`Reactor`] lives on one thread. Sockets belong to tokio (`current_thread`, epoll), disks to one ring; both were
-//! measured best on their own ground (`docs/design/runtime.md`). Invariants kept here:
+//! One [`Reactor`] lives on one thread. Sockets belong to epoll, through tokio or the [`event_loop`], and disks to one
+//! ring; both were measured best on their own ground (`docs/design/runtime.md`). Invariants kept here:
 //! - a process is stepped by one task at a time and never from inside its own step;
 //! - a link is authenticated before its [`Up`](cairn_wire::NetEvent::Up), and nothing follows its `Down`;
 //! - a disk request completes exactly once, within its deadline, and its memory outlives the kernel's use of it;
@@ -9,7 +9,7 @@
 //!
 //! Start reading at [`reactor`], then [`ring`] for disks and [`link`] for sockets. Cores get the time from here; only
 //! the FUSE front end (times of files) and tools ask the system for it as well. `unsafe` stands only in [`sys`],
-//! [`ring`], [`shared_memory`], [`workers`] and one line of [`coroutine`].
+//! [`ring`], [`shared_memory`], [`workers`], [`event_loop`] and one line of [`coroutine`].
 
 mod awake;
 mod boot;
@@ -19,6 +19,7 @@ pub mod cutter;
 mod device;
 mod discard;
 pub mod disk;
+pub mod event_loop;
 mod file;
 mod fill;
 mod level;

@@ -8,6 +8,7 @@
 //! threads drive its sockets ([`offload`]).
 
 mod admission;
+mod handshake;
 mod local;
 mod networks;
 mod offload;
@@ -15,23 +16,23 @@ mod receive;
 
 pub(crate) use offload::{offloaded_frames, offloaded_links};
 
-use crate::clock;
 use crate::cutter::Cutter;
-use crate::networks::{KeeperTask, LinkEnd, accept_spare, first_success, is_spare};
+use crate::networks::{KeeperTask, accept_spare, first_success, is_spare};
 use crate::polling::Poller;
 use crate::reactor::{Identity, Inner, State};
 use crate::socket::{self, Listener, ReadHalf, Socket, WriteHalf};
-use crate::sys;
-use crate::tls::Session;
-use crate::trust::Admission;
-use crate::trust::Trust;
+use crate::trust::{Admission, Trust};
+use crate::{clock, event_loop};
 use cairn_env::{Bufs, Output};
-use cairn_macros::boxed;
-use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
+use cairn_stdx::FixedMap;
+use cairn_types::NodeId;
+use cairn_wire::auth::{AuthError, Peer};
 use cairn_wire::flow::Transfer;
-use cairn_wire::frame::{FRAME_PAYLOAD_MAX, FRAME_PREFIX_MAX, Frame, FrameKind, write_frame, write_frame_head};
+use cairn_wire::frame::{FRAME_PAYLOAD_MAX, FRAME_PREFIX_MAX, Frame, FrameKind, write_frame_head};
 use cairn_wire::pass::HostKey;
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
+use futures::future::AbortHandle;
+use handshake::{HANDSHAKE_BUFFER, LocalNode, Shaker};
 use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -41,11 +42,11 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
-use tokio::task::AbortHandle;
 
 /// Bytes one link may read before the others have their turn.
 const READ_BUDGET: usize = 1 << 20;
+/// A receive counts as at least this many bytes, so a peer that always has a few more does not keep the thread either.
+const RECEIVE_COST_MIN: usize = 8 << 10;
 /// How long one link may write before the others and the timers have their turn. A sender that encrypts more slowly
 /// than its peer reads never finds the socket full.
 const WRITE_TIME: cairn_types::Duration = cairn_types::Duration::from_millis(2);
@@ -53,11 +54,10 @@ const WRITE_TIME: cairn_types::Duration = cairn_types::Duration::from_millis(2);
 const ACCEPTS_AT_ONCE: u64 = 8;
 /// After an accept that failed for want of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A refused peer has this long to read why.
-const REFUSAL_LINGER: Duration = Duration::from_secs(1);
-const HANDSHAKE_BUFFER: usize = 4096;
 /// Slices given to one system call.
 const SLICES_MAX: usize = 64;
+/// Enough for a single request, whose send need not prepare all the others.
+const SLICES_FEW: usize = 4;
 /// Pieces of a payload up to this size are copied: a slice of their own would cost more.
 const COPIED_MAX: usize = 2 << 10;
 
@@ -67,6 +67,8 @@ struct Link {
     socket: Option<Rc<WriteHalf>>,
     /// Why the peer was let in; none while connecting.
     admission: Option<Admission>,
+    /// The peer is a chunk server that this side has called, so it may lend payloads.
+    may_lend: bool,
     output: Output,
     is_dirty: bool,
     reader: Option<AbortHandle>,
@@ -83,6 +85,20 @@ impl Link {
         self.keeper = None;
         self.reader.take().inspect(AbortHandle::abort);
         self.writer.take().inspect(AbortHandle::abort);
+    }
+
+    /// Counts a frame that was queued or received.
+    fn count_frame(&mut self, kind: FrameKind, poller: &mut Poller, offload: Option<&mut offload::Offload>) {
+        match self.socket.as_deref() {
+            Some(WriteHalf::Local(stream)) => poller.note_frame(kind, Some(stream)),
+            Some(_) => {
+                poller.note_frame(kind, None);
+                if let Some(offload) = offload {
+                    offload.count_load(&mut self.traffic, kind);
+                }
+            }
+            None => {}
+        }
     }
 
     fn unsent_size(&self) -> usize {
@@ -102,7 +118,7 @@ impl Link {
 /// All links of a reactor.
 #[derive(Default)]
 pub(crate) struct Links {
-    table: BTreeMap<LinkId, Link>,
+    table: FixedMap<LinkId, Link>,
     dirty: Vec<LinkId>,
     accepted: u64,
     ring_quota: local::RingQuota,
@@ -136,9 +152,12 @@ fn flush(socket: &WriteHalf, output: &mut Output, mut pauses: impl FnMut(&Output
         if !std::mem::take(&mut is_first) && pauses(output) {
             return Flush::Paused;
         }
-        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-        let count = output.slices(&mut slices);
-        match socket.try_write_vectored(&slices[..count]) {
+        let written = if output.segment_count() <= SLICES_FEW {
+            write_front::<SLICES_FEW>(socket, output)
+        } else {
+            write_front::<SLICES_MAX>(socket, output)
+        };
+        match written {
             Ok(0) => return Flush::Failed("send: the socket accepted no data".into()),
             Ok(sent) => output.advance(sent),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Flush::Full,
@@ -153,10 +172,16 @@ fn flush(socket: &WriteHalf, output: &mut Output, mut pauses: impl FnMut(&Output
     }
 }
 
+fn write_front<const SLICES: usize>(socket: &WriteHalf, output: &Output) -> io::Result<usize> {
+    let mut slices = [IoSlice::new(&[]); SLICES];
+    let count = output.slices(&mut slices);
+    socket.try_write_vectored(&slices[..count])
+}
+
 /// Waits until it is worth going on with a flush that has `stopped`.
 async fn wait_to_write(socket: &WriteHalf, stopped: &Flush) {
     if *stopped == Flush::Paused {
-        tokio::task::yield_now().await;
+        event_loop::yield_now().await;
     } else if socket.writable().await.is_err() {
         // An error of the link shows itself in the write that follows; a descriptor that is missing comes back.
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -166,8 +191,17 @@ async fn wait_to_write(socket: &WriteHalf, stopped: &Flush) {
 impl Links {
     /// Queues a frame; false when the link is not up.
     pub(crate) fn send(&mut self, link: LinkId, kind: FrameKind, id: u64, prefix: &[u8], mut payload: Bufs) -> bool {
-        let Some(entry) = self.table.get_mut(&link).filter(|entry| entry.socket.is_some()) else { return false };
-        entry.socket.iter().for_each(|socket| socket.claim(&mut payload));
+        let Some(entry) = self.table.get_mut(&link) else { return false };
+        let Some(socket) = &entry.socket else { return false };
+        match (&**socket, &payload[..]) {
+            (_, []) => {}
+            (WriteHalf::Local(stream), [only]) if kind == FrameKind::DataReply => {
+                if stream.lend(only, &mut entry.output) {
+                    payload.clear();
+                }
+            }
+            _ => socket.claim(&mut payload),
+        }
         let payload_len = payload.iter().map(|buf| buf.len()).sum();
         let write = |output: &mut Output| {
             output.gather(|bytes| write_frame_head(bytes, kind, id, prefix, payload_len));
@@ -180,8 +214,7 @@ impl Links {
         if !std::mem::replace(&mut entry.is_dirty, true) {
             self.dirty.push(link);
         }
-        self.count_frame(link, kind);
-        self.count_load(link, kind);
+        entry.count_frame(kind, &mut self.poller, self.offload.as_mut());
         true
     }
 
@@ -205,9 +238,8 @@ impl Links {
     }
 
     pub(crate) fn close_all(&mut self) {
-        while let Some((&link, _)) = self.table.first_key_value() {
-            self.close(link);
-        }
+        let links: BTreeSet<LinkId> = self.table.keys().copied().collect();
+        links.into_iter().for_each(|link| self.close(link));
     }
 
     fn next_accepted(&mut self) -> LinkId {
@@ -239,12 +271,20 @@ impl Closing {
             }
         }
         self.seen = waiting.len();
-        self.links.contains(&link)
+        !self.links.is_empty() && self.links.contains(&link)
+    }
+
+    /// The effects are being carried out.
+    pub(crate) fn clear(&mut self) {
+        self.seen = 0;
+        if !self.links.is_empty() {
+            self.links.clear();
+        }
     }
 }
 
 /// Accepted sockets whose peers have not proven themselves, the oldest first, with the tasks that wait for them.
-pub(crate) type Handshakes = BTreeMap<u64, AbortHandle>;
+pub(crate) type Handshakes = BTreeMap<u64, tokio::task::AbortHandle>;
 
 /// Keeps a handshake among the [`Handshakes`] until it ends.
 struct Handshaking<P: Process>(Rc<Inner<P>>, u64);
@@ -253,170 +293,6 @@ impl<P: Process> Drop for Handshaking<P> {
     fn drop(&mut self) {
         self.0.handshakes.borrow_mut().remove(&self.1);
     }
-}
-
-/// Both halves of a socket during the handshake.
-struct Shaker {
-    read: ReadHalf,
-    write: WriteHalf,
-    cutter: Cutter,
-    /// Present after a TLS handshake.
-    session: Option<Session>,
-    admission: Admission,
-    /// The peer has sent something.
-    heard: bool,
-    /// It has closed the link without a word.
-    knocked: bool,
-    /// It has a nonce, which tells this link from all others.
-    challenge: Vec<u8>,
-    end: LinkEnd,
-}
-
-impl Shaker {
-    fn new(socket: Socket) -> Result<Self, LinkError> {
-        let (read, write) = socket.prepare().map_err(|error| format!("prepare the socket: {error}"))?;
-        let cutter = Cutter::default();
-        let admission = Admission::Plain;
-        Ok(Self {
-            read,
-            write,
-            cutter,
-            session: None,
-            admission,
-            heard: false,
-            knocked: false,
-            challenge: Vec::new(),
-            end: LinkEnd::Acceptor,
-        })
-    }
-
-    async fn send(&mut self, prefix: &[u8]) -> Result<(), LinkError> {
-        let mut bytes = Vec::new();
-        write_frame(&mut bytes, FrameKind::Auth, 0, prefix);
-        Ok(self.write.write_all(&bytes).await.map_err(|error| format!("send handshake: {error}"))?)
-    }
-
-    /// The next frame; bytes behind it stay for later.
-    async fn receive(&mut self) -> Result<Vec<u8>, LinkError> {
-        let mut buffer = [0u8; HANDSHAKE_BUFFER];
-        loop {
-            let held = self.cutter.restore(&mut buffer);
-            let mut bytes = &buffer[..held];
-            if let Some(frame) = self.cutter.next(&mut bytes).map_err(|error| error.to_string())? {
-                self.cutter.keep(bytes);
-                return Ok(frame.prefix.into_vec());
-            }
-            let held = self.cutter.restore(&mut buffer);
-            let count = self.read.read(&mut buffer[held..]).await.map_err(|error| format!("receive: {error}"))?;
-            self.cutter.keep(&buffer[..held + count]);
-            if count == 0 {
-                self.knocked = !self.heard;
-                return Err("the peer closed the link during the handshake".into());
-            }
-            self.heard = true;
-        }
-    }
-
-    /// Tells the peer why it is refused and waits a little for it to hear, or a reset would destroy the message.
-    async fn refuse(&mut self, prefix: &[u8]) {
-        if self.send(prefix).await.is_ok() && self.write.shutdown().await.is_ok() {
-            let mut rest = [0u8; HANDSHAKE_BUFFER];
-            let listen = async { while self.read.read(&mut rest).await.is_ok_and(|count| count > 0) {} };
-            let _ = tokio::time::timeout(REFUSAL_LINGER, listen).await;
-        }
-    }
-
-    /// The side that connected.
-    #[boxed]
-    async fn initiate(&mut self, local: &dyn LocalNode) -> Result<Peer, LinkError> {
-        let Identity { key, cluster_name, cluster, node } = local.identity().clone();
-        let us = Peer { node, level: crate::release_level() };
-        let trust = local.trust();
-        let password = trust.password();
-        if self.session.as_ref().is_some_and(|session| trust.roster().is_expelled(&session.peer)) {
-            return Err(admission::expelled());
-        }
-        let key = self.session.as_ref().map_or(key, |session| admission::session_key(password.as_ref(), session));
-        let initiator = Initiator::new(key, &cluster_name, cluster, us, sys::random_bytes());
-        self.send(&initiator.hello()).await?;
-        let challenge = self.receive().await?;
-        let (proof, proven) = initiator.challenged(&challenge).map_err(admission::from_stranger)?;
-        self.challenge = challenge;
-        let decoy = self.session.as_ref().and_then(|session| admission::decoy_proof(local, session));
-        self.send(&decoy.unwrap_or(proof)).await?;
-        let verdict = self.receive().await?;
-        let (peer, theirs) = match &self.session {
-            None => proven.judged(&verdict).map_err(admission::from_stranger)?,
-            Some(session) => {
-                self.admission = admission::admit_responder(trust, session, password, &proven, &verdict).await?;
-                proven.responder()
-            }
-        };
-        admission::check_responder(&self.admission, local, peer.node)?;
-        // Another link may have taught us a cluster meanwhile; two of one name must not mix.
-        let ours = *local.identity().cluster.get_or_insert(theirs);
-        if ours != theirs {
-            return Err(AuthError::ClusterId { theirs, ours }.into());
-        }
-        Ok(peer)
-    }
-
-    /// The side that listens.
-    #[boxed]
-    async fn respond(&mut self, local: &dyn LocalNode) -> Result<Peer, LinkError> {
-        let hello = self.receive().await?;
-        self.require_tls(local.trust()).await?;
-        let Identity { key, cluster_name, cluster, node } = local.identity().clone();
-        let Some(cluster) = cluster else {
-            let error = AuthError::Malformed("this node has not joined its cluster yet".to_owned());
-            self.refuse(&cairn_wire::encode(&Challenge::Refuse(error.clone()))).await;
-            return Err(error.into());
-        };
-        let us = Peer { node, level: crate::release_level() };
-        let (challenge, responder) = Responder::answer(&key, &cluster_name, cluster, us, sys::random_bytes(), &hello);
-        let mut responder = match responder {
-            Ok(responder) => responder,
-            Err(error) => {
-                self.refuse(&challenge).await;
-                return Err(error.into());
-            }
-        };
-        self.send(&challenge).await?;
-        self.challenge = challenge;
-        let proof = self.receive().await?;
-        let (verdict, judged) = match &self.session {
-            None => {
-                let (verdict, judged) = responder.judge(&proof);
-                (verdict, judged.map_err(LinkError::from))
-            }
-            Some(session) => match admission::admit_initiator(local.trust(), session, &mut responder, &proof).await {
-                Ok(admission) => {
-                    self.admission = admission;
-                    let (verdict, peer) = responder.accept();
-                    admission::check_initiator(&self.admission, local, peer.node)?;
-                    (verdict, Ok(peer))
-                }
-                Err(error) => {
-                    let refusal = admission::refusal_for(local.trust(), session);
-                    (cairn_wire::encode(&Verdict { proof: Err(refusal) }), Err(error))
-                }
-            },
-        };
-        match judged {
-            Ok(peer) => self.send(&verdict).await.map(|()| peer),
-            Err(error) => {
-                self.refuse(&verdict).await;
-                Err(error)
-            }
-        }
-    }
-}
-
-/// What a handshake needs of a reactor, so that it is not compiled for each type of process.
-trait LocalNode {
-    fn identity(&self) -> RefMut<'_, Identity>;
-    fn trust(&self) -> &Trust;
-    fn checks_rights(&self) -> bool;
 }
 
 impl<P: Process + 'static> LocalNode for Inner<P> {
@@ -520,7 +396,7 @@ impl<P: Process + 'static> Inner<P> {
         let inner = Rc::clone(self);
         let connect_limit = state.options.connect_deadline;
         let shake_limit = state.options.handshake_deadline;
-        let task = crate::spawn_local(async move {
+        let task = event_loop::spawn_abortable(async move {
             let attempt = async |with_tls: bool| {
                 let connecting =
                     async { Ok(socket::connect(addr).await.map_err(|error| format!("connect: {error}"))?) };
@@ -543,7 +419,7 @@ impl<P: Process + 'static> Inner<P> {
                 Err(reason) => inner.link_down(link, reason),
             }
         });
-        state.links.insert(link, None, Some(task.abort_handle()));
+        state.links.insert(link, None, Some(task));
     }
 
     /// The roster may have changed during the handshake.
@@ -564,18 +440,19 @@ impl<P: Process + 'static> Inner<P> {
         let Some(entry) = state.links.table.get_mut(&link) else { return };
         let (read, write) = state.links.ring_quota.prepare((read, write));
         let inner = Rc::clone(self);
-        let reader = crate::spawn_local(async move {
+        let reader = event_loop::spawn_abortable(async move {
             let Err(reason) = inner.read_link(link, read, cutter).await;
             inner.link_down(link, reason);
         });
         entry.keeper = keeper;
+        entry.may_lend = !link.is_accepted() && matches!(peer.node, NodeId::Cs(_));
         entry.socket = Some(Rc::new(write));
         let limited_key = match &admission {
             Admission::Limited(key, _) => Some(HostKey::parse(key).expect("a fingerprint has 64 digits")),
             _ => None,
         };
         entry.admission = Some(admission);
-        entry.reader = Some(reader.abort_handle());
+        entry.reader = Some(reader);
         state.step(clock::now(), Event::Net(NetEvent::Up { link, peer: peer.node, level: peer.level }));
         if let Some(key) = limited_key {
             state.step(clock::now(), Event::Net(key.announce(link)));
@@ -602,7 +479,7 @@ impl<P: Process + 'static> Inner<P> {
                 read = self.offload(link, read, &mut cutter).await?;
             } else {
                 // A task that only wakes itself runs dozens of times before timers and sockets are looked at.
-                tokio::task::yield_now().await;
+                event_loop::yield_now().await;
             }
         }
     }
@@ -635,7 +512,7 @@ impl<P: Process + 'static> Inner<P> {
             let step = |frame| step_frame(state, *now.get_or_insert_with(clock::now), link, frame);
             let received = receive::poll_frames(cx, read, cutter, &mut scratch, step);
             state.scratch = scratch;
-            budget = budget.saturating_sub(ready!(received)?);
+            budget = budget.saturating_sub(ready!(received)?.max(RECEIVE_COST_MIN));
             self.schedule_turn();
         }
         Poll::Ready(Ok(()))
@@ -666,33 +543,32 @@ impl<P: Process + 'static> Inner<P> {
     pub(crate) fn flush_links(self: &Rc<Self>, state: &mut State<P>) {
         let mut dirty = std::mem::take(&mut state.links.dirty);
         for link in dirty.drain(..) {
-            local::offer_rings(state, link);
-            if let Some(entry) = state.links.table.get_mut(&link) {
-                entry.is_dirty = false;
-                if let Some(offloaded) = &entry.offloaded {
+            let Some(entry) = state.links.table.get_mut(&link) else { continue };
+            entry.is_dirty = false;
+            let offered = local::offer_rings(link, entry);
+            let flushed = match (&entry.offloaded, &entry.socket, &entry.writer) {
+                (Some(offloaded), ..) => {
                     offloaded.wake();
-                } else if entry.writer.is_none() {
-                    self.flush_link(state, link);
+                    None
                 }
-                self.check_output(state, link);
+                (None, Some(socket), None) => Some(flush_briefly(socket, &mut entry.output)),
+                (None, ..) => None,
+            };
+            match flushed {
+                Some(Flush::Done) => {}
+                Some(Flush::Failed(reason)) => self.fail_link(state, link, reason),
+                Some(stopped) => {
+                    let socket = entry.socket.clone().expect("it was just written");
+                    entry.writer = Some(event_loop::spawn_abortable(Rc::clone(self).write_rest(link, socket, stopped)));
+                    self.check_output(state, link);
+                }
+                None => self.check_output(state, link),
+            }
+            if let Err(error) = offered {
+                local::log_fallback(state, &error);
             }
         }
         state.links.dirty = dirty;
-    }
-
-    fn flush_link(self: &Rc<Self>, state: &mut State<P>, link: LinkId) {
-        let Some(entry) = state.links.table.get_mut(&link) else { return };
-        let Some(socket) = &entry.socket else { return };
-        match flush_briefly(socket, &mut entry.output) {
-            Flush::Done => {}
-            stopped @ (Flush::Full | Flush::Paused) => {
-                let inner = Rc::clone(self);
-                let socket = Rc::clone(socket);
-                let writer = crate::spawn_local(async move { inner.write_rest(link, socket, stopped).await });
-                entry.writer = Some(writer.abort_handle());
-            }
-            Flush::Failed(reason) => self.fail_link(state, link, reason),
-        }
     }
 
     async fn write_rest(self: Rc<Self>, link: LinkId, socket: Rc<WriteHalf>, mut stopped: Flush) {
@@ -751,15 +627,19 @@ fn step_frame<P: Process>(
     state: &mut State<P>,
     now: Now,
     link: LinkId,
-    frame: Frame,
+    mut frame: Frame,
 ) -> Result<ControlFlow<()>, LinkError> {
     if frame.kind == FrameKind::Auth {
         return local::negotiate(state, link, &frame.prefix);
     }
-    state.links.count_frame(link, frame.kind);
-    state.links.count_load(link, frame.kind);
+    let Links { table, poller, offload, .. } = &mut state.links;
+    if let Some(entry) = table.get_mut(&link) {
+        entry.count_frame(frame.kind, poller, offload.as_mut());
+        local::attach_loan(entry, &mut frame)?;
+    }
     state.stats.frames_in += 1;
     state.step(now, Event::Net(NetEvent::Frame { link, frame }));
+    state.submit_reads_early(now);
     Ok(ControlFlow::Continue(()))
 }
 

@@ -8,9 +8,9 @@
 mod load;
 mod policy;
 
-use crate::clock;
 use crate::reactor::Reactor;
 use crate::shared_memory::stream::LocalStream;
+use crate::{clock, event_loop};
 use cairn_types::{Duration, Instant};
 use cairn_wire::Process;
 use cairn_wire::frame::FrameKind;
@@ -77,6 +77,9 @@ impl Poller {
     /// Decides whether to poll after the turn that began at `began`.
     pub(crate) fn end_turn(&mut self, began: Instant) {
         let has_traffic = std::mem::take(&mut self.has_traffic);
+        if has_traffic {
+            event_loop::note_traffic(began);
+        }
         let until = match &mut self.mode {
             Mode::Off => None,
             Mode::Fixed(period) => Some(clock::monotonic() + *period),
@@ -95,6 +98,13 @@ impl Poller {
             None => self.stop(),
             Some(until) if self.until.replace(until).is_none() => self.begun.notify_one(),
             Some(_) => {}
+        }
+    }
+
+    /// A timer has woken the thread `late`. That is what a wake-up costs on this host, unless the thread was polling.
+    pub(crate) fn note_wake_up(&mut self, late: Duration) {
+        if let (Mode::Adaptive(policy), None) = (&mut self.mode, self.until) {
+            policy.note_wake_up(late);
         }
     }
 
@@ -147,7 +157,7 @@ async fn poll<P: Process + 'static>(reactor: Reactor<P>, begun: Rc<Notify>) {
         while poll_rings() {
             IS_POLLING.set(true);
             reactor.0.poll_disks();
-            tokio::task::yield_now().await;
+            event_loop::yield_now().await;
         }
         IS_POLLING.set(false);
     }

@@ -10,6 +10,7 @@ mod driven;
 use crate::awake::{self, Awake};
 use crate::clock;
 use crate::disk::Disk;
+use crate::event_loop::{self, Watch};
 use crate::link::{Closing, Handshakes, Links};
 use crate::log::{LogLimiter, LogSink, stderr_sink};
 use crate::metrics::DiskMeter;
@@ -18,11 +19,12 @@ use crate::socket::Listener;
 use crate::sys;
 use crate::timer::Timer;
 use crate::trust::Trust;
-use cairn_env::DiskDone;
+use cairn_env::{DiskDone, DiskOp, DiskRequest};
 use cairn_stdx::repeats::Repeats;
 use cairn_types::{ClusterId, Duration, Instant, NodeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::{DiskIndex, Effects, Event, NetEffect, Now, Process};
+use futures::future::AbortHandle;
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -31,12 +33,12 @@ use std::os::fd::OwnedFd;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
 
 /// All links receive into one buffer of this size, one after the other.
 const SCRATCH_SIZE: usize = 256 << 10;
+/// An idle disk gets this many reads before the turn.
+const EARLY_READS: usize = 8;
 /// A turn takes tens of microseconds; the usual slice is milliseconds.
 pub(crate) const SLICE: Duration = Duration::from_micros(200);
 
@@ -149,7 +151,7 @@ type Hook<P> = Box<dyn FnMut(&Reactor<P>)>;
 
 /// Shared by the handle and the tasks of one reactor.
 pub(crate) struct Inner<P: Process> {
-    ring_ready: OnceCell<AsyncFd<OwnedFd>>,
+    ring_ready: OnceCell<Watch<OwnedFd>>,
     state: RefCell<State<P>>,
     hooks: RefCell<Vec<Hook<P>>>,
     turn_due: Cell<bool>,
@@ -192,6 +194,42 @@ impl<P: Process> State<P> {
         let is_over = matches!(&event, Event::Net(net) if self.closing.has(net.link(), &self.effects.net));
         if self.stopped.is_none() && !is_over {
             whole(|| self.process.step(now, event, &mut self.effects));
+        }
+    }
+
+    /// Lets an idle disk begin with the first reads of a batch while the others are still being taken in.
+    pub(crate) fn submit_reads_early(&mut self, now: Now) {
+        let is_read = |(_, request): &(DiskIndex, DiskRequest)| matches!(request.op, DiskOp::Read { .. });
+        if self.effects.disk.len() == EARLY_READS
+            && self.effects.fatal.is_none()
+            && self.ring.as_ref().is_some_and(Ring::is_idle)
+            && self.effects.disk.iter().all(is_read)
+        {
+            self.enqueue_disk_requests(now);
+            // The turn submits again, and reports a failure.
+            let _ = self.ring.as_mut().map(|ring| ring.submit(now.mono));
+        }
+    }
+
+    fn enqueue_disk_requests(&mut self, now: Now) {
+        let Effects { disk: requests, reads_for_links, .. } = &mut self.effects;
+        if requests.is_empty() {
+            return;
+        }
+        let ring = self.ring.as_mut().expect("a process with disk requests was started with disks");
+        self.stats.disk_requests += requests.len() as u64;
+        let mut reads_for_links = reads_for_links.drain(..).peekable();
+        for (index, request) in requests.drain(..) {
+            if let Some(meter) = &mut self.disk_meter {
+                meter.begin(now.mono, index, &request);
+            }
+            let loan = match request.op {
+                DiskOp::Read { len, .. } => reads_for_links
+                    .next_if(|read| (read.disk, read.io) == (index, request.io))
+                    .and_then(|read| self.links.take_loan(read.link, len as usize)),
+                _ => None,
+            };
+            ring.enqueue_into(now.mono, index, request, loan);
         }
     }
 
@@ -268,6 +306,7 @@ impl<P: Process + 'static> Reactor<P> {
         }
         sys::tune_allocator();
         sys::raise_file_limit();
+        event_loop::start_if_enabled()?;
         let timer = Timer::new()?;
         sys::ask_for_short_slices(SLICE);
         for disk in config.disks {
@@ -438,7 +477,7 @@ impl<P: Process + 'static> Inner<P> {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let mut task = Box::pin(task);
         let task = poll_fn(move |cx| whole(|| task.as_mut().poll(cx)));
-        self.tasks.borrow_mut().push(crate::spawn_local(task).abort_handle());
+        self.tasks.borrow_mut().push(event_loop::spawn_abortable(task));
     }
 
     /// Asks for a turn behind all tasks that are ready now.
@@ -506,16 +545,16 @@ impl<P: Process + 'static> Inner<P> {
             return Poll::Ready(());
         }
         if let Some(ready) = self.ring_ready.get()
-            && let Poll::Ready(guard) = ready.poll_read_ready(cx)
+            && let Poll::Ready(readiness) = ready.poll_ready(cx)
         {
-            match guard {
-                Ok(mut guard) => guard.clear_ready(),
+            match readiness {
+                Ok(readiness) => readiness.clear(),
                 Err(error) => {
                     self.halt(&mut self.state.borrow_mut(), Stopped::Fatal(format!("watch the disk ring: {error}")));
                 }
             }
             // Registers for the next edge. What is here now may already have been collected by an earlier turn.
-            let again = ready.poll_read_ready(cx).is_ready();
+            let again = ready.poll_ready(cx).is_ready();
             if again || self.state.borrow_mut().ring.as_mut().is_some_and(Ring::poll_completions) {
                 self.schedule_turn();
             }
@@ -532,7 +571,7 @@ impl<P: Process + 'static> Inner<P> {
             state.stats.turns += 1;
             let now = clock::now();
             if state.awake.turn(now.mono) {
-                crate::spawn_local(Self::let_cores_sleep(Rc::downgrade(self)));
+                event_loop::spawn(Box::pin(Self::let_cores_sleep(Rc::downgrade(self))));
             }
             self.step_completions(state, now);
             for _ in 0..state.deferred.len() {
@@ -563,8 +602,8 @@ impl<P: Process + 'static> Inner<P> {
 
     /// Carries out the effects of all steps since the last turn.
     fn carry_out(self: &Rc<Self>, state: &mut State<P>, now: Now) {
-        for line in std::mem::take(&mut state.effects.log) {
-            state.log(&line);
+        if !state.effects.log.is_empty() {
+            std::mem::take(&mut state.effects.log).iter().for_each(|line| state.log(line));
         }
         if let Some(reason) = state.effects.fatal.take() {
             return self.halt(state, Stopped::Fatal(reason));
@@ -572,18 +611,9 @@ impl<P: Process + 'static> Inner<P> {
         if let Some(at) = state.effects.wake_at.take() {
             state.wake_at = Some(state.wake_at.map_or(at, |earlier| earlier.min(at)));
         }
-        let mut disk = std::mem::take(&mut state.effects.disk);
-        state.stats.disk_requests += disk.len() as u64;
-        for (index, request) in disk.drain(..) {
-            let ring = state.ring.as_mut().expect("a process with disk requests was started with disks");
-            if let Some(meter) = &mut state.disk_meter {
-                meter.begin(now.mono, index, &request);
-            }
-            ring.enqueue(now.mono, index, request);
-        }
-        state.effects.disk = disk;
+        state.enqueue_disk_requests(now);
         let mut net = std::mem::take(&mut state.effects.net);
-        state.closing = Closing::default();
+        state.closing.clear();
         for effect in net.drain(..) {
             match effect {
                 NetEffect::Connect { link, addr } => self.connect(state, link, addr),
@@ -613,8 +643,9 @@ impl<P: Process + 'static> Inner<P> {
             if ring.has_work() {
                 self.schedule_turn();
             }
-            let lines = ring.take_log();
-            lines.iter().for_each(|line| state.log(line));
+            if ring.has_log() {
+                ring.take_log().iter().for_each(|line| state.log(line));
+            }
         }
         if !state.deferred.is_empty() {
             self.schedule_turn();
@@ -623,17 +654,19 @@ impl<P: Process + 'static> Inner<P> {
     }
 
     fn run_hooks(self: &Rc<Self>) {
-        let mut hooks = std::mem::take(&mut *self.hooks.borrow_mut());
-        if hooks.is_empty() {
+        if self.hooks.borrow().is_empty() {
             return;
         }
+        let mut hooks = self.hooks.take();
         let handle = Reactor(Rc::clone(self));
         hooks.iter_mut().for_each(|hook| hook(&handle));
         if self.state.borrow().is_stopped() {
             return;
         }
         let added = std::mem::replace(&mut *self.hooks.borrow_mut(), hooks);
-        self.hooks.borrow_mut().extend(added);
+        if !added.is_empty() {
+            self.hooks.borrow_mut().extend(added);
+        }
     }
 
     fn set_timer(&self, state: &State<P>) {
@@ -659,8 +692,9 @@ impl<P: Process + 'static> Inner<P> {
             };
             self.timer_at.set(Instant(u64::MAX));
             let state = &mut *self.state.borrow_mut();
-            if let Err(error) = slept {
-                return self.halt(state, Stopped::Fatal(format!("wait for the timer: {error}")));
+            match slept {
+                Ok(late) => state.links.poller.note_wake_up(late),
+                Err(error) => return self.halt(state, Stopped::Fatal(format!("wait for the timer: {error}"))),
             }
             let now = clock::now();
             self.step_completions(state, now);

@@ -1,12 +1,11 @@
 //! The disks of a reactor behind one io_uring, or behind a thread pool where io_uring is not available ([`engine`]).
 //!
-//! Requests enter by [`Ring::enqueue`], reach the kernel once per turn in [`Ring::submit`], and leave by
+//! Requests enter by [`Ring::enqueue_into`], reach the kernel once per turn in [`Ring::submit`], and leave by
 //! [`Ring::drain`] or, when their deadline passes first, by [`Ring::expire`]. Rules:
 //! - what the kernel may read or write (buffers and io vectors) lives in a *slot* until the kernel has let go of it; a
 //!   request that timed out keeps its slot until then, and its late completion is dropped;
 //! - at most [`IN_FLIGHT_MAX`] requests per disk are in the kernel, so the submission queue can never be full; the rest
 //!   waits in user space, under the same deadline;
-//! - a small request to a file in memory is carried out at once, and its completion waits like any other;
 //! - only the thread that made the ring uses it (`SINGLE_ISSUER`).
 #![allow(unsafe_code, reason = "submission entries carry raw pointers; the slot table keeps their targets alive")]
 
@@ -15,7 +14,9 @@ mod pool;
 mod uring;
 
 use crate::disk::Disk;
+use crate::event_loop::Watch;
 use crate::fill::FILL_PIECE_MAX;
+use crate::shared_memory::loans::Loan;
 use cairn_env::{Buf, BufMut, DISK_ALIGNMENT, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use cairn_types::{Duration, Instant};
 use cairn_wire::DiskIndex;
@@ -23,8 +24,6 @@ use engine::{Call, Command, Completion, Engine};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 /// Most disks of one reactor.
 pub const DISKS_MAX: usize = 8;
@@ -32,9 +31,6 @@ pub const DISKS_MAX: usize = 8;
 pub const IN_FLIGHT_MAX: usize = 128;
 /// The kernel takes no more pieces in one request (`UIO_MAXIOV`); longer writes go in several.
 const IO_VECTORS_MAX: usize = 1024;
-/// Up to this size, copying to or from a file in memory costs less than waking a worker of the kernel for it, as
-/// io_uring would.
-const AT_ONCE_MAX: u64 = 128 << 10;
 /// How long a dropped ring waits for the kernel before it leaks what is still in use.
 const DROP_WAIT: Duration = Duration::from_secs(2);
 /// A store without requests for so long is quiet: its file may be filled far ahead.
@@ -48,6 +44,7 @@ const ERROR_LINES_MAX: u32 = 20;
 
 enum Work {
     Read(BufMut),
+    ReadIntoLoan(Loan),
     Write(Vec<Buf>),
     Flush,
     Fill,
@@ -61,13 +58,12 @@ struct Op {
     len: u64,
     done: u64,
     deadline: Instant,
-    io_vectors: Vec<libc::iovec>,
 }
 
 impl Op {
     fn name(&self) -> &'static str {
         match self.work {
-            Work::Read(_) => "read",
+            Work::Read(_) | Work::ReadIntoLoan(_) => "read",
             Work::Write(_) => "write",
             Work::Flush => "flush",
             Work::Fill => "fill",
@@ -89,6 +85,7 @@ struct Slot {
     /// Counts the uses of this slot, so that a completion is matched with the request it belongs to.
     generation: u32,
     op: Option<Op>,
+    io_vectors: Vec<libc::iovec>,
     /// The deadline has passed and the process was told; the kernel still holds the buffers.
     expired: bool,
 }
@@ -113,8 +110,6 @@ pub struct Ring {
     engine: Engine,
     /// Scratch space of [`Ring::drain`].
     arrived: Vec<Completion>,
-    /// Completions of the requests that were carried out at once.
-    executed: Vec<Completion>,
     disks: Vec<DiskState>,
     slots: Vec<Slot>,
     free: Vec<u32>,
@@ -153,7 +148,6 @@ impl Ring {
         Ring {
             engine,
             arrived: Vec::new(),
-            executed: Vec::new(),
             disks: Vec::new(),
             slots: Vec::new(),
             free: Vec::new(),
@@ -196,10 +190,8 @@ impl Ring {
     ///
     /// # Errors
     /// When no descriptor is left.
-    pub fn watch(&self) -> io::Result<AsyncFd<OwnedFd>> {
-        let watched = self.engine.as_fd().try_clone_to_owned()?;
-        // SAFETY: an `OwnedFd` keeps one open descriptor until the `AsyncFd` drops it.
-        Ok(unsafe { AsyncFd::register_with_interest(watched, Interest::READABLE) }?)
+    pub fn watch(&self) -> io::Result<Watch<OwnedFd>> {
+        Watch::readable(self.engine.as_fd().try_clone_to_owned()?)
     }
 
     /// Admits requests up to `size` on a disk that has grown.
@@ -208,8 +200,14 @@ impl Ring {
         disk.size = disk.size.max(size);
     }
 
-    /// Takes a request. An unaligned one is a broken core and stops the process.
+    #[cfg(test)]
     pub fn enqueue(&mut self, now: Instant, disk: DiskIndex, request: DiskRequest) {
+        self.enqueue_into(now, disk, request, None);
+    }
+
+    /// Takes a request. An unaligned one is a broken core and stops the process. A read goes into `loan`, which must
+    /// have its length.
+    pub fn enqueue_into(&mut self, now: Instant, disk: DiskIndex, request: DiskRequest, loan: Option<Loan>) {
         let index = usize::from(disk.0);
         assert!(index < self.disks.len(), "request for disk {index} of {}", self.disks.len());
         let state = &mut self.disks[index];
@@ -218,7 +216,10 @@ impl Ring {
             assert!(value.is_multiple_of(DISK_ALIGNMENT), "{what} {value} of a disk request is not aligned");
         };
         let (work, offset, len) = match request.op {
-            DiskOp::Read { offset, len } => (Work::Read(BufMut::recycled(len as usize)), offset, u64::from(len)),
+            DiskOp::Read { offset, len } => {
+                let work = loan.map_or_else(|| Work::Read(BufMut::recycled(len as usize)), Work::ReadIntoLoan);
+                (work, offset, u64::from(len))
+            }
             DiskOp::Write { offset, bufs } => {
                 for buf in &bufs {
                     assert!(buf.is_aligned(), "a write buffer is not aligned in memory");
@@ -234,7 +235,7 @@ impl Ring {
         let has_range = !matches!(work, Work::Flush);
         assert!(!has_range || len > 0, "a disk request of length zero");
         let deadline = now + state.disk.options.deadline;
-        let op = Op { disk: index, io: request.io, work, offset, len, done: 0, deadline, io_vectors: Vec::new() };
+        let op = Op { disk: index, io: request.io, work, offset, len, done: 0, deadline };
         if has_range && offset.checked_add(len).is_none_or(|end| end > state.disk.size) {
             self.log.push(format!("{}: {} of {len} bytes at {offset} is beyond the end", state.path(), op.name()));
             self.done.push((disk, op.failed(DiskErrorKind::Io)));
@@ -273,18 +274,17 @@ impl Ring {
 
     /// True when [`Ring::drain`] would find something, or [`Ring::submit`] left something behind.
     pub fn has_work(&mut self) -> bool {
-        !self.done.is_empty() || !self.executed.is_empty() || self.engine.has_work()
+        !self.done.is_empty() || self.engine.has_work()
     }
 
     /// True when completions wait; looks at memory only, unless the kernel asks to be entered for them.
     pub fn poll_completions(&mut self) -> bool {
-        !self.executed.is_empty() || self.engine.poll_completions()
+        self.engine.poll_completions()
     }
 
     /// Collects all completions at hand.
     pub fn drain(&mut self, out: &mut Vec<(DiskIndex, DiskDone)>) {
         let mut arrived = std::mem::take(&mut self.arrived);
-        arrived.append(&mut self.executed);
         self.engine.reap(&mut arrived);
         for (ticket, result) in arrived.drain(..) {
             self.complete(ticket, result);
@@ -326,7 +326,16 @@ impl Ring {
 
     /// When [`Ring::expire`] and [`Ring::submit`] want to be called at the latest.
     pub fn check_at(&self) -> Option<Instant> {
-        self.check_at.into_iter().chain(self.fill_at).min()
+        self.check_at.zip(self.fill_at).map(|(check, fill)| check.min(fill)).or(self.check_at).or(self.fill_at)
+    }
+
+    /// True when no disk has a request.
+    pub fn is_idle(&self) -> bool {
+        self.disks.iter().all(|state| state.in_flight == 0 && state.queue.is_empty())
+    }
+
+    pub fn has_log(&self) -> bool {
+        !self.log.is_empty()
     }
 
     /// Lines for the log.
@@ -354,8 +363,7 @@ impl Ring {
             let io = IoId(0);
             let work = Work::Fill;
             let deadline = Instant(u64::MAX);
-            let io_vectors = Vec::new();
-            state.queue.push_back(Op { disk: index, io, work, offset, len, done: 0, deadline, io_vectors });
+            state.queue.push_back(Op { disk: index, io, work, offset, len, done: 0, deadline });
             state.filled = now;
         }
         if now < quiet_at {
@@ -378,9 +386,10 @@ impl Ring {
         self.push_entry(ticket);
     }
 
-    /// Gives what is left of a slot's request to the submission queue, or carries it out.
+    /// Gives what is left of a slot's request to the submission queue.
     fn push_entry(&mut self, ticket: u64) {
-        let op = self.slots[ticket as u32 as usize].op.as_mut().expect("a launched slot holds its request");
+        let Slot { op, io_vectors, .. } = &mut self.slots[ticket as u32 as usize];
+        let op = op.as_mut().expect("a launched slot holds its request");
         let flags = if self.disks[op.disk].disk.options.write_through { libc::RWF_DSYNC } else { 0 };
         let offset = op.offset + op.done;
         let left = op.len - op.done;
@@ -389,37 +398,33 @@ impl Ring {
                 let rest = &mut buf[op.done as usize..];
                 Call::Read { into: rest.as_mut_ptr(), len: rest.len() as u32 }
             }
+            Work::ReadIntoLoan(loan) => {
+                assert_eq!(loan.len() as u64, op.len, "a loan has the length of its read");
+                Call::Read { into: loan.as_mut_ptr().wrapping_add(op.done as usize), len: left as u32 }
+            }
             Work::Write(bufs) => {
-                op.io_vectors.clear();
+                io_vectors.clear();
                 let mut skip = op.done as usize;
                 for buf in bufs.iter() {
                     let part = &buf[skip.min(buf.len())..];
                     skip -= buf.len() - part.len();
-                    if !part.is_empty() && op.io_vectors.len() < IO_VECTORS_MAX {
+                    if !part.is_empty() && io_vectors.len() < IO_VECTORS_MAX {
                         // The kernel only reads through this pointer; iovec knows no constness.
-                        op.io_vectors.push(libc::iovec { iov_base: part.as_ptr() as *mut _, iov_len: part.len() });
+                        io_vectors.push(libc::iovec { iov_base: part.as_ptr() as *mut _, iov_len: part.len() });
                     }
                 }
-                match op.io_vectors[..] {
+                match io_vectors[..] {
                     [one] => {
                         let len = u32::try_from(one.iov_len).unwrap_or(1 << 30);
                         Call::Write { from: one.iov_base as *const u8, len, flags }
                     }
-                    _ => {
-                        Call::WriteVectored { parts: op.io_vectors.as_ptr(), count: op.io_vectors.len() as u32, flags }
-                    }
+                    _ => Call::WriteVectored { parts: io_vectors.as_ptr(), count: io_vectors.len() as u32, flags },
                 }
             }
             Work::Fill => Call::Write { from: self.zeros.as_ptr(), len: left as u32, flags: 0 },
             Work::Flush => Call::Flush,
         };
         let command = Command { ticket, disk: op.disk, offset, call };
-        let disk = &self.disks[op.disk].disk;
-        if disk.is_in_memory && left <= AT_ONCE_MAX {
-            // SAFETY: the call points into buffers and io vectors that the slot owns.
-            self.executed.push((ticket, unsafe { command.execute(&disk.file) }));
-            return;
-        }
         // SAFETY: the call points into buffers and io vectors that the slot owns. The slot is emptied only in
         // `complete`, when the engine has answered, and leaked by `Drop` when it has not.
         unsafe { self.engine.push(command) };
@@ -431,7 +436,7 @@ impl Ring {
         let slot = &mut self.slots[number as usize];
         assert_eq!(slot.generation, generation, "a completion belongs to the request in its slot");
         let op = slot.op.as_mut().expect("a completion belongs to a request in flight");
-        let moves_data = matches!(op.work, Work::Read(_) | Work::Write(_) | Work::Fill);
+        let moves_data = !matches!(op.work, Work::Flush);
         let mut failure = None;
         if matches!(-result, libc::EAGAIN | libc::EINTR) {
             if !slot.expired {
@@ -472,7 +477,11 @@ impl Ring {
             let done = match failure {
                 Some(errno) => op.failed(kind_of_errno(errno)),
                 None => {
-                    let bytes = if let Work::Read(buf) = op.work { buf.freeze() } else { Buf::default() };
+                    let bytes = match op.work {
+                        Work::Read(buf) => buf.freeze(),
+                        Work::ReadIntoLoan(loan) => loan.freeze(),
+                        _ => Buf::default(),
+                    };
                     DiskDone { io: op.io, result: Ok(bytes) }
                 }
             };
@@ -503,10 +512,7 @@ impl Drop for Ring {
         let give_up = crate::clock::monotonic() + DROP_WAIT;
         let in_kernel = |ring: &Ring| ring.slots.iter().any(|slot| slot.op.is_some());
         while in_kernel(self) && crate::clock::monotonic() < give_up {
-            if self.executed.is_empty() {
-                self.engine.wait(50);
-            }
-            self.arrived.append(&mut self.executed);
+            self.engine.wait(50);
             self.engine.reap(&mut self.arrived);
             for (ticket, _) in self.arrived.drain(..) {
                 if let Some(op) = self.slots[ticket as u32 as usize].op.take() {

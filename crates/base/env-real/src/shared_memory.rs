@@ -1,9 +1,10 @@
 //! A byte stream between two processes of one host, through two rings in shared memory.
 //!
-//! Each side writes only its own [region](OwnRegion), and maps that of the peer read-only. Nothing that the peer's
-//! region holds is trusted: each index is loaded once and checked, and bytes are copied out before anyone looks at
-//! them. Format: `docs/formats/rings.md`. Design: `docs/design/rings.md`.
+//! Each side writes only its own [region](OwnRegion), and maps that of the peer read-only. Nothing in the peer's ring
+//! is trusted: each index is loaded once and checked, and bytes are copied out before anyone looks at them. Only a
+//! chunk server's [`loans`] are read in place. Format: `docs/formats/rings.md`. Design: `docs/design/rings.md`.
 
+pub(crate) mod loans;
 pub mod passing;
 mod region;
 pub(crate) mod stream;

@@ -10,6 +10,7 @@
 //! The kernel tells a Unix socket's sender whenever the peer has read something. So such a socket is watched for room
 //! only while it is full: otherwise each message would wake its sender for nothing.
 
+use crate::event_loop::Watch;
 use crate::shared_memory::stream::LocalStream;
 use crate::sys;
 use crate::tcp::{self, TcpRead, TcpWrite};
@@ -17,15 +18,14 @@ use crate::tls::{TlsRead, TlsWrite};
 use std::ffi::OsString;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net as std_unix;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead, Interest, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// Room for the largest request: with the 200 KiB that are usual a megabyte takes five or more rounds of waking.
@@ -48,7 +48,7 @@ pub enum ReadHalf {
     Tcp(TcpRead),
     Tls(TlsRead),
     /// On this host; watched for bytes to read.
-    Unix(Rc<AsyncFd<std_unix::UnixStream>>),
+    Unix(Rc<Watch<std_unix::UnixStream>>),
     /// On this host, after the handshake with a peer that knows rings.
     Local(Rc<LocalStream>),
 }
@@ -57,7 +57,7 @@ pub enum WriteHalf {
     Tcp(TcpWrite),
     Tls(TlsWrite),
     /// On this host; watched for bytes to read.
-    Unix(Rc<AsyncFd<std_unix::UnixStream>>),
+    Unix(Rc<Watch<std_unix::UnixStream>>),
     /// On this host, after the handshake with a peer that knows rings.
     Local(Rc<LocalStream>),
 }
@@ -91,8 +91,8 @@ pub async fn connect(addr: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Waits until a Unix socket takes something again.
-pub async fn unix_writable(stream: &AsyncFd<std_unix::UnixStream>) -> io::Result<()> {
-    sys::watch(stream.get_ref().try_clone()?, Interest::WRITABLE)?.writable().await.map(drop)
+pub async fn unix_writable(stream: &Watch<std_unix::UnixStream>) -> io::Result<()> {
+    Watch::writable(stream.get_ref().try_clone()?)?.ready().await.map(drop)
 }
 
 impl Socket {
@@ -109,7 +109,7 @@ impl Socket {
                 // No keepalive: the kernel tells at once when the other process is gone.
                 let stream = stream.into_std()?;
                 sys::set_send_buffer(stream.as_fd(), UNIX_SEND_BUFFER)?;
-                let stream = Rc::new(sys::watch(stream, Interest::READABLE)?);
+                let stream = Rc::new(Watch::readable(stream)?);
                 Ok((ReadHalf::Unix(Rc::clone(&stream)), WriteHalf::Unix(stream)))
             }
         }
@@ -180,25 +180,25 @@ impl AsyncRead for ReadHalf {
 
 /// Reads from `stream` when its `watch` says that there is something.
 pub fn poll_watched(
-    watch: &AsyncFd<impl AsRawFd>,
+    watch: &Watch<impl AsFd>,
     mut stream: impl Read,
     cx: &mut Context<'_>,
     buffer: &mut ReadBuf<'_>,
 ) -> Poll<io::Result<()>> {
     loop {
-        let mut guard = ready!(watch.poll_read_ready(cx))?;
+        let readiness = ready!(watch.poll_ready(cx))?;
         let room = buffer.initialize_unfilled();
         let size = room.len();
         match stream.read(room) {
             Ok(count) => {
                 // Less than asked for: the socket is empty, which need not be asked again.
                 if 0 < count && count < size {
-                    guard.clear_ready();
+                    readiness.clear();
                 }
                 buffer.advance(count);
                 return Poll::Ready(Ok(()));
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => guard.clear_ready(),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => readiness.clear(),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Poll::Ready(Err(error)),
         }

@@ -7,14 +7,10 @@ use cairn_types::Instant;
 use std::ffi::CString;
 use std::fs::{File, TryLockError};
 use std::io;
-use std::net::TcpStream;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Once};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use std::sync::Once;
 
 /// `_IOR(0x12, 114, size_t)`: size of a block device in bytes.
 const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
@@ -186,18 +182,6 @@ fn raise_limit(resource: libc::c_int) {
     }
 }
 
-/// Lets the runtime watch a socket. Must be called inside one.
-pub fn watch(stream: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
-    // SAFETY: a `UnixStream` owns its descriptor, always the same one, until the `AsyncFd` drops it.
-    Ok(unsafe { AsyncFd::register_with_interest(stream, interest) }?)
-}
-
-/// The same for a TCP socket.
-pub fn watch_tcp(stream: Arc<TcpStream>, interest: Interest) -> io::Result<AsyncFd<Arc<TcpStream>>> {
-    // SAFETY: a `TcpStream` owns its descriptor, always the same one, and lives until the `AsyncFd` drops its share.
-    Ok(unsafe { AsyncFd::register_with_interest(stream, interest) }?)
-}
-
 /// How much of what was sent a socket holds for the peer. Beyond the system's limit only for the privileged.
 pub fn set_send_buffer(fd: BorrowedFd<'_>, size: usize) -> io::Result<()> {
     let size = libc::c_int::try_from(size).unwrap_or(libc::c_int::MAX);
@@ -302,17 +286,6 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     // SAFETY: zeroed memory is a valid value of this plain structure, and the call filled it.
     let figures = unsafe { figures.assume_init() };
     Ok(figures.f_bavail.saturating_mul(figures.f_frsize))
-}
-
-/// True for a regular file on tmpfs. The node of a device is on such a file system too, but its data are not.
-pub fn is_in_memory(file: &File) -> bool {
-    let mut figures = std::mem::MaybeUninit::<libc::statfs>::zeroed();
-    // SAFETY: the descriptor is open, and the structure is ours and lives through the call.
-    let is_known = unsafe { libc::fstatfs(file.as_raw_fd(), figures.as_mut_ptr()) } == 0;
-    // SAFETY: zeroed memory is a valid value of this plain structure.
-    let kind = unsafe { figures.assume_init() }.f_type;
-    // The C libraries differ in the types of these two.
-    is_known && i128::from(kind) == i128::from(libc::TMPFS_MAGIC) && file.metadata().is_ok_and(|it| it.is_file())
 }
 
 /// Renames a file, refusing to replace another.

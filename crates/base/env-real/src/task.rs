@@ -1,6 +1,7 @@
 //! Tasks on the calling thread. tokio compiles its scheduler and task harness again for each type of future, so these
 //! functions erase the type.
 
+use futures::task::AtomicWaker;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use tokio::task::{JoinHandle, LocalSet};
 /// A `LocalSet` polls its main future whenever any of its tasks is woken, which is several times for each request.
 /// `task` mostly waits for signals, so it is polled only when it was woken itself.
 pub fn run_local(runtime: &Runtime, mut task: Pin<&mut dyn Future<Output = ()>>) {
-    LocalSet::new().block_on(runtime, async {
+    let local = LocalSet::new();
+    let main = async {
         crate::panics::spawn_planted_task();
-        // `block_on` polls with the same waker every time.
-        let thread = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let main = Arc::new(MainWaker { is_woken: AtomicBool::new(true), thread });
+        let main = Arc::new(MainWaker { is_woken: AtomicBool::new(true), thread: AtomicWaker::new() });
         let waker = Waker::from(Arc::clone(&main));
-        poll_fn(|_| {
+        poll_fn(|cx| {
+            main.thread.register(cx.waker());
             if main.is_woken.swap(false, Ordering::AcqRel) {
                 task.as_mut().poll(&mut Context::from_waker(&waker))
             } else {
@@ -28,7 +29,8 @@ pub fn run_local(runtime: &Runtime, mut task: Pin<&mut dyn Future<Output = ()>>)
             }
         })
         .await;
-    });
+    };
+    runtime.block_on(crate::event_loop::drive(&local, main));
 }
 
 /// As `tokio::task::spawn_local`, for a task without a result.
@@ -43,13 +45,13 @@ fn spawn_boxed(task: Pin<Box<dyn Future<Output = ()>>>) -> JoinHandle<()> {
 
 struct MainWaker {
     is_woken: AtomicBool,
-    thread: Waker,
+    thread: AtomicWaker,
 }
 
 impl Wake for MainWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.swap(true, Ordering::AcqRel);
-        self.thread.wake_by_ref();
+        self.thread.wake();
     }
 }
 

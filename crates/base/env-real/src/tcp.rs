@@ -6,18 +6,17 @@ mod stream;
 
 pub(crate) use stream::{Stream, is_path_failure};
 
-use crate::sys;
+use crate::event_loop::Watch;
 use std::io::{self, IoSlice};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{Interest, ReadBuf};
+use tokio::io::ReadBuf;
 
 pub struct TcpRead {
     stream: Arc<Stream>,
     /// With the runtime that has read first since [`TcpRead::leave_runtime`].
-    watch: Option<AsyncFd<Arc<TcpStream>>>,
+    watch: Option<Watch<Arc<TcpStream>>>,
 }
 
 /// The sending direction. It is shut down with the last of its clones.
@@ -89,9 +88,9 @@ pub(crate) async fn writable(stream: &Stream) -> io::Result<()> {
         return Ok(());
     }
     // A runtime takes each descriptor once, and it may watch this one for bytes.
-    let watch = sys::watch_tcp(Arc::new(stream.socket().try_clone()?), Interest::WRITABLE)?;
+    let watch = Watch::writable(stream.socket().try_clone()?)?;
     tokio::select! {
-        ready = watch.writable() => ready.map(drop),
+        ready = watch.ready() => ready.map(drop),
         () = resumed => Ok(()),
     }
 }

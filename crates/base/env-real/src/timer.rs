@@ -5,16 +5,15 @@
 #![allow(unsafe_code, reason = "timerfd has no wrapper in the standard library")]
 
 use crate::clock;
-use cairn_types::Instant;
+use crate::event_loop::Watch;
+use cairn_types::{Duration, Instant};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 /// Deadlines are rounded up to this, so that close ones share a wake-up.
 const GRAIN_NS: u64 = 1_000_000;
 
-pub(crate) struct Timer(AsyncFd<OwnedFd>);
+pub(crate) struct Timer(Watch<OwnedFd>);
 
 impl Timer {
     pub fn new() -> io::Result<Self> {
@@ -23,12 +22,13 @@ impl Timer {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new, and nothing else owns it, so it stays open for as long as it is registered.
-        Ok(Self(unsafe { AsyncFd::register_with_interest(OwnedFd::from_raw_fd(fd), Interest::READABLE) }?))
+        // SAFETY: the descriptor is new, and nothing else owns it.
+        Watch::readable(unsafe { OwnedFd::from_raw_fd(fd) }).map(Self)
     }
 
     /// Waits until `at`, and at least until the next whole millisecond. Each call replaces the previous deadline.
-    pub async fn sleep_until(&mut self, at: Instant) -> io::Result<()> {
+    /// Returns how much later than that the thread ran.
+    pub async fn sleep_until(&mut self, at: Instant) -> io::Result<Duration> {
         let now = clock::monotonic();
         let at = Instant(at.0.max(now.0 + 1).div_ceil(GRAIN_NS).saturating_mul(GRAIN_NS));
         // libfaketime moves absolute deadlines, and a process under it would never wake.
@@ -36,15 +36,17 @@ impl Timer {
         let it_value = libc::timespec { tv_sec: wait.as_secs() as _, tv_nsec: wait.subsec_nanos() as _ };
         let setting = libc::itimerspec { it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
         // SAFETY: `setting` is valid for the kernel to read, and the old setting is not asked for.
-        let result = unsafe { libc::timerfd_settime(self.0.as_raw_fd(), 0, &raw const setting, std::ptr::null_mut()) };
+        let result =
+            unsafe { libc::timerfd_settime(self.0.get_ref().as_raw_fd(), 0, &raw const setting, std::ptr::null_mut()) };
         if result < 0 {
             return Err(io::Error::last_os_error());
         }
         loop {
             // Setting the timer resets its count, so it is never read. The readiness may be that of an old deadline.
-            self.0.readable().await?.clear_ready();
-            if clock::monotonic() >= at {
-                return Ok(());
+            self.0.ready().await?.clear();
+            let now = clock::monotonic();
+            if now >= at {
+                return Ok(now.saturating_since(at));
             }
         }
     }

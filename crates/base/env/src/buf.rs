@@ -21,8 +21,19 @@ struct Pages(Vec<Page>);
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        pool::give(std::mem::take(&mut self.0), None);
+        if !self.0.is_empty() {
+            pool::give(std::mem::take(&mut self.0), None);
+        }
     }
+}
+
+/// Bytes that another owner keeps alive, such as memory that a second process maps too. They begin at a page.
+pub type ForeignBytes = Box<dyn Deref<Target = [u8]> + Send + Sync>;
+
+/// What the slices of a buffer share. Only one of the two has bytes.
+struct Memory {
+    pages: Pages,
+    foreign: Option<ForeignBytes>,
 }
 
 /// A uniquely owned buffer whose start is aligned to 4096 bytes. Fill it, then [`freeze`](BufMut::freeze) it.
@@ -81,7 +92,7 @@ pub fn allow_reuse_of(bytes: usize) {
 
 /// Buffers that wait for their next use. Bounded per thread; a buffer freed by another thread joins the pool there.
 mod pool {
-    use super::{Page, Pages};
+    use super::{Memory, Page, Pages};
     use std::cell::RefCell;
     use std::sync::Arc;
     use zerocopy::FromZeros;
@@ -101,7 +112,7 @@ mod pool {
         extra: usize,
         pub extra_max: usize,
         /// Reference counts without pages, no more than pages may be kept.
-        shells: Vec<Arc<Pages>>,
+        shells: Vec<Arc<Memory>>,
     }
 
     thread_local! {
@@ -130,16 +141,16 @@ mod pool {
         POOL.try_with(take).ok().flatten().unwrap_or_else(|| fresh(size))
     }
 
-    pub(super) fn share(pages: Pages) -> Arc<Pages> {
+    pub(super) fn share(pages: Pages) -> Arc<Memory> {
         let Some(mut shell) = POOL.try_with(|pool| pool.borrow_mut().shells.pop()).ok().flatten() else {
-            return Arc::new(pages);
+            return Arc::new(Memory { pages, foreign: None });
         };
-        *Arc::get_mut(&mut shell).expect("only the pool has a shell") = pages;
+        Arc::get_mut(&mut shell).expect("only the pool has a shell").pages = pages;
         shell
     }
 
     /// `shell` is the emptied reference count that held the pages.
-    pub(super) fn give(pages: Vec<Page>, shell: Option<Arc<Pages>>) {
+    pub(super) fn give(pages: Vec<Page>, shell: Option<Arc<Memory>>) {
         let size = pages.len();
         if !size.is_power_of_two() || size > CLASS_PAGES_MAX {
             return;
@@ -169,7 +180,7 @@ mod pool {
 #[derive(Clone, Default)]
 pub struct Buf {
     /// None for no bytes, which are common and cost nothing.
-    pages: Option<Arc<Pages>>,
+    pages: Option<Arc<Memory>>,
     start: usize,
     len: usize,
 }
@@ -178,6 +189,13 @@ impl Buf {
     /// A copy of `bytes` in a fresh aligned buffer.
     pub fn copy_from(bytes: &[u8]) -> Self {
         BufMut::copy_from(bytes).freeze()
+    }
+
+    /// Shares `bytes` without a copy. They are dropped with the last slice.
+    pub fn from_foreign(bytes: ForeignBytes) -> Self {
+        assert!(bytes.as_ptr().addr().is_multiple_of(4096), "foreign bytes begin at a page");
+        let len = bytes.len();
+        Self { pages: Some(Arc::new(Memory { pages: Pages(Vec::new()), foreign: Some(bytes) })), start: 0, len }
     }
 
     /// Allocates `len` zero bytes.
@@ -196,12 +214,26 @@ impl Buf {
     /// buffers come and go at a high rate. The bytes keep their values.
     ///
     /// # Errors
-    /// The buffer itself, when it is shared or a part of another.
+    /// The buffer itself, when it is shared, foreign or a part of another.
     pub fn try_into_mut(mut self) -> Result<BufMut, Buf> {
         match self.pages.as_mut().filter(|_| self.start == 0).and_then(Arc::get_mut) {
-            Some(pages) => Ok(BufMut { pages: Pages(std::mem::take(&mut pages.0)), len: self.len }),
-            None => Err(self),
+            Some(Memory { pages, foreign: None }) => {
+                Ok(BufMut { pages: Pages(std::mem::take(&mut pages.0)), len: self.len })
+            }
+            _ => Err(self),
         }
+    }
+
+    /// The number of bytes.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// True when it has no bytes.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
     }
 
     /// True when the start of this slice is aligned to 4096 bytes in memory.
@@ -214,7 +246,7 @@ impl Drop for Buf {
     #[inline]
     fn drop(&mut self) {
         if let Some(mut shell) = self.pages.take_if(|pages| Arc::strong_count(pages) == 1) {
-            let pages = Arc::get_mut(&mut shell).map(|pages| std::mem::take(&mut pages.0));
+            let pages = Arc::get_mut(&mut shell).map(|memory| std::mem::take(&mut memory.pages.0));
             pool::give(pages.unwrap_or_default(), Some(shell));
         }
     }
@@ -224,10 +256,12 @@ impl Deref for Buf {
     type Target = [u8];
     #[inline]
     fn deref(&self) -> &[u8] {
-        match &self.pages {
-            Some(pages) => &pages.0.as_slice().as_bytes()[self.start..self.start + self.len],
+        let bytes = match self.pages.as_deref() {
+            Some(Memory { pages, foreign: None }) => pages.0.as_slice().as_bytes(),
+            Some(Memory { foreign: Some(bytes), .. }) => bytes,
             None => &[],
-        }
+        };
+        &bytes[self.start..self.start + self.len]
     }
 }
 

@@ -50,6 +50,11 @@ impl Output {
         self.len == 0
     }
 
+    /// The number of slices that [`Output::slices`] needs for all of it.
+    pub fn segment_count(&self) -> usize {
+        self.segments.len()
+    }
+
     /// Appends a copy of `bytes`.
     pub fn put(&mut self, bytes: &[u8]) {
         if !bytes.is_empty() {

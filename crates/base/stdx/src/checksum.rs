@@ -2,16 +2,16 @@
 //!
 //! Cost: about 0.08 µs per 4 KiB on a machine with VPCLMULQDQ.
 
-use crc_fast::{CrcAlgorithm, Digest, checksum};
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// CRC-64/NVME of `bytes`. The checksum of a 4 KiB block travels with it from the client to the disk and back.
 pub fn crc64(bytes: &[u8]) -> u64 {
-    checksum(CrcAlgorithm::Crc64Nvme, bytes)
+    crc_fast::crc64_nvme(bytes)
 }
 
 /// CRC-32C (Castagnoli, as in RFC 3720 appendix B.4) of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32
+    crc_fast::crc32_iscsi(bytes)
 }
 
 /// [`crc32c`] of the concatenation of `pieces`.

@@ -69,6 +69,16 @@ impl RangeLocks {
         blockers == 0
     }
 
+    /// True if [`RangeLocks::acquire`] would grant these blocks at once.
+    #[inline]
+    pub fn is_free(&self, first: u64, end: u64, exclusive: bool) -> bool {
+        let mut is_free = true;
+        if !self.is_empty() {
+            self.visit_conflicts(&Held { first, end, exclusive, blockers: 0 }, |_| is_free = false);
+        }
+        is_free
+    }
+
     /// Calls `visit` once for each ticket that conflicts with `mine`, in no order that means anything.
     fn visit_conflicts(&self, mine: &Held, mut visit: impl FnMut(u64)) {
         if mine.is_wide() {

@@ -18,7 +18,15 @@ fn split(key: u64) -> (usize, u32) {
 
 impl<T> Slab<T> {
     /// Adds an item and returns its key; zero is never a key.
+    #[inline]
     pub fn insert(&mut self, item: T) -> u64 {
+        let key = self.reserve();
+        self.fill(key, item);
+        key
+    }
+
+    /// Takes a key whose item may come later. [`Slab::fill`] or [`Slab::release`] must follow.
+    pub fn reserve(&mut self) -> u64 {
         let place = self.free.pop().unwrap_or_else(|| {
             self.places.push((0, None));
             u32::try_from(self.places.len() - 1).expect("fewer than 2^32 items at once")
@@ -26,8 +34,27 @@ impl<T> Slab<T> {
         let (generation, tenant) = &mut self.places[place as usize];
         assert!(tenant.is_none(), "a free place has no tenant");
         *generation = generation.wrapping_add(1).max(1);
-        *tenant = Some(item);
         u64::from(*generation) << 32 | u64::from(place)
+    }
+
+    /// Gives a reserved key its item.
+    #[inline]
+    pub fn fill(&mut self, key: u64, item: T) {
+        *self.reserved(key) = Some(item);
+    }
+
+    /// Gives a reserved key back.
+    pub fn release(&mut self, key: u64) {
+        self.reserved(key);
+        self.free.push(split(key).0 as u32);
+    }
+
+    #[inline]
+    fn reserved(&mut self, key: u64) -> &mut Option<T> {
+        let (place, generation) = split(key);
+        let (current, tenant) = &mut self.places[place];
+        assert!(*current == generation && tenant.is_none(), "the key is not reserved");
+        tenant
     }
 
     /// The item of a key, unless it was removed.
@@ -63,6 +90,7 @@ impl<T> Slab<T> {
         self.iter().map(|(key, _)| key).collect()
     }
 
+    /// Reserved keys count too.
     pub fn len(&self) -> usize {
         self.places.len() - self.free.len()
     }

@@ -7,7 +7,7 @@
 
 use crate::Prefix;
 use cairn_env::Checksums;
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Reserve, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, Instant, Reserve, Sequence, VolumeId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -22,6 +22,8 @@ pub const LINK_WINDOW: usize = 256;
 pub const FLAG_DURABLE: u8 = 1;
 /// On a reply to a read: every block is a hole, nothing follows.
 pub const FLAG_ZERO: u8 = 2;
+/// On a read: the reply is to give its time in the store. A server of release 0.6.0 ignores it.
+pub const FLAG_TIMED: u8 = 2;
 /// On a read by a chunk server that rebuilds a copy: no lease, only the version is checked.
 pub const FLAG_REPAIR: u8 = 4;
 
@@ -104,8 +106,8 @@ pub struct DataReplyHeader {
     pub status: u8,
     /// A combination of the `FLAG_*` bits.
     pub flags: u8,
-    /// Written as zero, checked as zero.
-    pub reserved: U16,
+    /// For a read with [`FLAG_TIMED`], its time in the store in units of 16 µs. Otherwise zero.
+    pub store_time: U16,
     /// Number of blocks that follow.
     pub block_count: U32,
     /// All writes of this epoch received by this server up to this sequence are durable here.
@@ -197,6 +199,25 @@ pub struct DataReply {
     pub block_count: u32,
     /// With [`FLAG_LABELS`] one per block read.
     pub labels: Vec<(Epoch, Sequence)>,
+    pub store_time: StoreTime,
+}
+
+/// How long the store took for a read, up to about a second. Zero stands for an answer that does not say.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreTime(u16);
+
+impl StoreTime {
+    const UNIT_NS: u64 = 16_000;
+
+    /// The time from `arrived` to `now`, rounded down, and at least one unit.
+    pub fn between(arrived: Instant, now: Instant) -> Self {
+        Self(u16::try_from(now.0.saturating_sub(arrived.0) / Self::UNIT_NS).unwrap_or(u16::MAX).max(1))
+    }
+
+    /// The time as a span, if the answer has one.
+    pub fn get(self) -> Option<Duration> {
+        (self.0 > 0).then(|| Duration::from_nanos(u64::from(self.0) * Self::UNIT_NS))
+    }
 }
 
 /// A data frame whose prefix is not what it should be.
@@ -213,8 +234,15 @@ fn checksums_of(bytes: &[u8], count: usize) -> Result<Checksums, DataError> {
     Ok(checksums)
 }
 
+fn labels_of(bytes: &[u8], count: usize) -> Result<Vec<(Epoch, Sequence)>, DataError> {
+    Ok(checksums_of(bytes, 2 * count)?.chunks_exact(2).map(|label| (Epoch(label[0]), Sequence(label[1]))).collect())
+}
+
+#[inline]
 fn append_checksums(out: &mut Prefix, checksums: &[u64]) {
-    out.reserve(size_of_val(checksums));
+    if checksums.len() > 4 {
+        out.reserve(size_of_val(checksums));
+    }
     checksums.iter().for_each(|checksum| out.extend(checksum.to_le_bytes()));
 }
 
@@ -300,6 +328,7 @@ impl DataReply {
             checksums: Checksums::new(),
             block_count: 0,
             labels: Vec::new(),
+            store_time: StoreTime::default(),
         }
     }
 
@@ -308,7 +337,7 @@ impl DataReply {
         let header = DataReplyHeader {
             status: self.status as u8,
             flags: self.flags,
-            reserved: U16::ZERO,
+            store_time: U16::new(self.store_time.0),
             block_count: U32::new(self.block_count),
             durable: U64::new(self.durable.0),
             detail: U64::new(self.detail),
@@ -331,9 +360,6 @@ impl DataReply {
             .map_err(|_| DataError("the prefix is shorter than its header"))?;
         let status = DataStatus::from_byte(header.status).ok_or(DataError("unknown status"))?;
         let block_count = header.block_count.get();
-        if header.reserved.get() != 0 {
-            return Err(DataError("a reserved field is not zero"));
-        }
         if block_count > DATA_BLOCKS_MAX {
             return Err(DataError("the number of blocks is out of range"));
         }
@@ -342,9 +368,9 @@ impl DataReply {
         if payload_len != blocks * BLOCK_SIZE {
             return Err(DataError("the payload does not match the number of blocks"));
         }
-        let labelled = if header.flags & FLAG_LABELS != 0 { block_count as usize } else { 0 };
         let (checksums, labels) = rest.split_at(rest.len().min(8 * carried));
-        let labels = checksums_of(labels, 2 * labelled)?;
+        let labelled = if header.flags & FLAG_LABELS != 0 { block_count as usize } else { 0 };
+        let labels = if labelled == 0 && labels.is_empty() { Vec::new() } else { labels_of(labels, labelled)? };
         Ok(Self {
             status,
             flags: header.flags,
@@ -353,7 +379,8 @@ impl DataReply {
             epoch: Epoch(header.epoch.get()),
             checksums: checksums_of(checksums, carried)?,
             block_count,
-            labels: labels.chunks_exact(2).map(|label| (Epoch(label[0]), Sequence(label[1]))).collect(),
+            labels,
+            store_time: StoreTime(header.store_time.get()),
         })
     }
 }
@@ -391,6 +418,7 @@ mod tests {
             epoch: Epoch(23),
             checksums: vec![24].into(),
             labels: vec![(Epoch(25), Sequence(26))],
+            store_time: StoreTime::default(),
         };
         let bytes = reply.encode();
         assert_eq!(bytes[..], [&[5, 8, 0, 0, 1, 0, 0, 0][..], &words(&[21, 22, 23, 24, 25, 26])].concat());

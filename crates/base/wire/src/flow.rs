@@ -75,6 +75,10 @@ impl Window {
     /// Takes an answered request out, and adapts the size to the time that it took.
     pub fn answered(&mut self, now: Instant, ticket: Ticket) {
         self.answered_bytes += ticket.size as u64;
+        // The largest window stays so after a prompt answer.
+        if self.size == WINDOW_MAX && now < ticket.sent + HORIZON {
+            return self.cancel(ticket);
+        }
         let took = now.saturating_since(ticket.sent);
         let bytes = self.answered_bytes - ticket.answered_before;
         let fitting = u128::from(bytes) * HORIZON.as_nanos() / took.as_nanos().max(1);

@@ -27,7 +27,7 @@ pub mod reach;
 
 pub use describe::describe;
 pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader, Prefix};
-pub use process::{DiskIndex, Effects, Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
+pub use process::{DiskIndex, Effects, Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process, ReadForLink};
 
 use postcard::UnexpectedEnd;
 use serde::{Serialize, de::DeserializeOwned};

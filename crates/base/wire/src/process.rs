@@ -11,7 +11,7 @@
 use crate::auth::AuthError;
 use crate::flow::Transfer;
 use crate::frame::{Frame, FrameKind, Prefix};
-use cairn_env::{Bufs, DiskDone, DiskRequest};
+use cairn_env::{Bufs, DiskDone, DiskRequest, IoId};
 use cairn_types::{Instant, Level, NodeId};
 use std::net::SocketAddr;
 
@@ -134,12 +134,29 @@ pub enum NetEffect {
     Close { link: LinkId },
 }
 
+/// A disk read whose bytes will be the whole payload of a frame. The shell may read them into memory that the link's
+/// peer can see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
+pub struct ReadForLink {
+    pub disk: DiskIndex,
+    pub io: IoId,
+    pub link: LinkId,
+}
+
+impl ReadForLink {
+    /// A smaller payload is copied faster than its place is named and returned. In bytes.
+    pub const SIZE_MIN: u32 = 32 << 10;
+}
+
 /// All that a process wants done, in order per kind.
 #[derive(Default, Debug)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Effects {
     pub net: Vec<NetEffect>,
     pub disk: Vec<(DiskIndex, DiskRequest)>,
+    /// Some of the reads in `disk`, in the same order.
+    pub reads_for_links: Vec<ReadForLink>,
     /// When to step it with [`Event::Timer`] at the latest; the earliest wins. Cleared once given.
     pub wake_at: Option<Instant>,
     /// Lines for the log of the daemon.
@@ -163,6 +180,7 @@ impl Effects {
     pub fn append(&mut self, later: &mut Effects) {
         self.net.append(&mut later.net);
         self.disk.append(&mut later.disk);
+        self.reads_for_links.append(&mut later.reads_for_links);
         self.log.append(&mut later.log);
         if let Some(at) = later.wake_at.take() {
             self.wake_at(at);

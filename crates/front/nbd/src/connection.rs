@@ -213,7 +213,7 @@ impl Connection {
         }
         self.state.borrow_mut().in_turn = false;
         outcome.unwrap_or_else(|| {
-            cx.waker().wake_by_ref();
+            cairn_env_real::event_loop::wake_after_events(cx);
             Poll::Pending
         })
     }

@@ -21,7 +21,6 @@ mod execute;
 mod exports;
 mod hand_over;
 mod input;
-mod local;
 mod notice;
 mod server;
 mod stream;

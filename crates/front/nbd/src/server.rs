@@ -4,7 +4,6 @@ mod detach;
 
 use crate::connection::Connection;
 use crate::exports::Exports;
-use crate::local::LocalStream;
 use crate::notice::Notice;
 use crate::stream::Stream;
 use crate::tls::Tls;
@@ -108,7 +107,7 @@ impl NbdServer {
                 let admitted = accepted.and_then(|(stream, _)| {
                     let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
                     let peer = pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}"));
-                    Ok((Stream::Unix(LocalStream::new(stream)?), peer))
+                    Ok((Stream::unix(stream)?, peer))
                 });
                 self.admit(admitted).await;
             }
@@ -163,11 +162,11 @@ impl NbdServer {
         let id = self.0.connection_next.replace(self.0.connection_next.get() + 1);
         self.0.connections.borrow_mut().insert(id, Rc::clone(&connection));
         let inner = Rc::clone(&self.0);
-        tokio::task::spawn_local(async move {
+        cairn_env_real::event_loop::spawn(Box::pin(async move {
             connection.run(inner.config.handshake_timeout).await;
             inner.connections.borrow_mut().remove(&id);
             inner.exports.notify_ended();
-        });
+        }));
     }
 
     pub fn connection_count(&self) -> usize {

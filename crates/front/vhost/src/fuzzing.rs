@@ -22,7 +22,7 @@ pub fn serve(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let inflight = inflight.map(|file| InflightRegion::map(file, 0, 1, size)?.queue(0, size)).transpose()?;
     let layout = Layout { size, descriptors, available, used };
-    let mut ring = Ring::new(Rc::clone(memory), layout, base, has_event_index, inflight)?;
+    let mut ring = Ring::new(memory, layout, base, has_event_index, inflight)?;
     let mut chain = Chain::default();
     let log = Rc::new(DirtyLog::default());
     log.set_enabled(true);

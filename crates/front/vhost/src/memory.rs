@@ -6,7 +6,11 @@ use std::fs::File;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use vm_memory::{FileOffset, GuestAddress, GuestMemoryMmap, GuestRegionMmap, MmapRegion};
+use std::sync::atomic::{AtomicU16, Ordering};
+use vm_memory::{
+    ByteValued, Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion,
+    GuestRegionMmap, MmapRegion, VolatileMemory,
+};
 
 /// As many as QEMU uses at most.
 pub(crate) const REGIONS_MAX: usize = 512;
@@ -64,6 +68,78 @@ impl Regions {
             Some(region.guest_address + offset)
         };
         self.0.iter().find_map(within).ok_or(Error::Protocol("a ring is outside the shared memory"))
+    }
+}
+
+/// A part of a ring. It lies within one region, so its guest address is resolved only once.
+pub(crate) struct Area {
+    mapping: Arc<MmapRegion<()>>,
+    start: usize,
+}
+
+impl Area {
+    pub fn new(memory: &Memory, address: u64) -> Result<Self> {
+        let region = memory.find_region(GuestAddress(address));
+        let region = region.ok_or(Error::Protocol("a ring is outside the shared memory"))?;
+        Ok(Self { mapping: region.get_mmap(), start: (address - region.start_addr().0) as usize })
+    }
+
+    #[inline]
+    fn word(&self, offset: u64) -> Result<&AtomicU16> {
+        Ok(self.mapping.get_atomic_ref(self.start + offset as usize)?)
+    }
+
+    #[inline]
+    pub fn load(&self, offset: u64) -> Result<u16> {
+        Ok(u16::from_le(self.word(offset)?.load(Ordering::Acquire)))
+    }
+
+    #[inline]
+    pub fn store(&self, offset: u64, value: u16) -> Result<()> {
+        self.word(offset)?.store(value.to_le(), Ordering::Release);
+        Ok(())
+    }
+
+    #[inline]
+    pub fn read<T: ByteValued>(&self, offset: u64) -> Result<T> {
+        Ok(self.mapping.get_ref(self.start + offset as usize)?.load())
+    }
+
+    #[inline]
+    pub fn write<T: ByteValued>(&self, offset: u64, value: T) -> Result<()> {
+        self.mapping.get_ref(self.start + offset as usize)?.store(value);
+        Ok(())
+    }
+}
+
+/// Reads a value that need not be aligned. One that spans two regions takes longer.
+#[inline]
+pub(crate) fn read_value<T: ByteValued>(memory: &Memory, address: u64) -> Result<T> {
+    match memory.get_slice(GuestAddress(address), size_of::<T>()) {
+        Ok(slice) => Ok(slice.get_ref(0)?.load()),
+        Err(_) => Ok(memory.read_obj(GuestAddress(address))?),
+    }
+}
+
+/// Fills `out` from guest memory.
+#[inline]
+pub(crate) fn read(memory: &Memory, address: u64, out: &mut [u8]) -> Result<()> {
+    match memory.get_slice(GuestAddress(address), out.len()) {
+        Ok(slice) => _ = slice.copy_to(out),
+        Err(_) => memory.read_slice(out, GuestAddress(address))?,
+    }
+    Ok(())
+}
+
+/// Writes `bytes` as far as guest memory reaches, and returns their number.
+#[inline]
+pub(crate) fn write(memory: &Memory, address: u64, bytes: &[u8]) -> Result<usize> {
+    match memory.get_slice(GuestAddress(address), bytes.len()) {
+        Ok(slice) => {
+            slice.copy_from(bytes);
+            Ok(bytes.len())
+        }
+        Err(_) => Ok(memory.write(bytes, GuestAddress(address))?),
     }
 }
 

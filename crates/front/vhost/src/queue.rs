@@ -12,15 +12,13 @@ use crate::memory::Memory;
 use crate::request::{Command, Outcome, Response};
 use crate::ring::{Chain, Ring, UsedLog};
 use cairn_env::block::{BlockOp, BlockReply, BlockResult};
+use cairn_env_real::event_loop::{self, Watch};
 use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::future::poll_fn;
 use std::io::Write;
-use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
 /// No request is taken while those in flight on all queues transfer this many bytes.
@@ -73,6 +71,12 @@ impl Shared {
         Outcome::Failed
     }
 
+    fn wake_throttled(&self) {
+        if !self.throttled.borrow().is_empty() {
+            self.throttled.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
     fn throttle(&self, waker: &Waker) -> bool {
         let bytes = self.bytes_in_flight.get();
         if bytes < BYTES_IN_FLIGHT_MAX || (bytes < BYTES_WAITING_MAX && cairn_access::is_waiting_for_space()) {
@@ -107,16 +111,10 @@ pub(crate) struct Queue {
     ended: Notify,
 }
 
-#[expect(unsafe_code, reason = "tokio cannot know that the descriptor is owned")]
-fn watch(file: File) -> std::io::Result<AsyncFd<File>> {
-    // SAFETY: a `File` keeps one open descriptor until the `AsyncFd` drops it.
-    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?)
-}
-
 impl Queue {
     /// Serves the ring until it is stopped or abandoned.
     pub fn start(shared: Rc<Shared>, ring: Ring, kick: &File, call: Option<Rc<File>>) -> Result<Rc<Self>> {
-        let kick = watch(kick.try_clone()?)?;
+        let kick = Watch::readable(kick.try_clone()?)?;
         let queue = Rc::new(Self {
             shared,
             ring: RefCell::new(ring),
@@ -131,11 +129,11 @@ impl Queue {
         queue.set_call(call);
         let this = Rc::clone(&queue);
         let mut chain = Chain::default();
-        tokio::task::spawn_local(async move {
+        event_loop::spawn(Box::pin(async move {
             poll_fn(|cx| this.poll(cx, &kick, &mut chain)).await;
             this.has_ended.set(true);
             this.ended.notify_waiters();
-        });
+        }));
         Ok(queue)
     }
 
@@ -179,15 +177,15 @@ impl Queue {
         }
     }
 
-    fn poll(self: &Rc<Self>, cx: &mut Context<'_>, kick: &AsyncFd<File>, chain: &mut Chain) -> Poll<()> {
+    fn poll(self: &Rc<Self>, cx: &mut Context<'_>, kick: &Watch<File>, chain: &mut Chain) -> Poll<()> {
         self.task.borrow_mut().clone_from(cx.waker());
         // Each write to an eventfd is an edge for epoll, so its counter is never read. That saves a system call.
         while self.phase.get() == Phase::Running
-            && let Poll::Ready(ready) = kick.poll_read_ready(cx)
+            && let Poll::Ready(ready) = kick.poll_ready(cx)
         {
             match ready {
-                Ok(ready) if ready.ready().is_read_closed() => self.fail(&Error::Protocol("its kick was closed")),
-                Ok(mut ready) => ready.clear_ready(),
+                Ok(ready) if ready.is_closed() => self.fail(&Error::Protocol("its kick was closed")),
+                Ok(ready) => ready.clear(),
                 Err(error) => self.fail(&error.into()),
             }
         }
@@ -218,8 +216,7 @@ impl Queue {
             }
             if self.looks_left.get() > 0 && self.shared.is_polling.get()() && !self.ring.borrow().has_request()? {
                 self.looks_left.set(self.looks_left.get() - 1);
-                // It wakes this task after the runtime has looked for events.
-                let _ = pin!(tokio::task::yield_now()).poll(cx);
+                event_loop::wake_after_events(cx);
                 return Ok(());
             }
             let Some(head) = self.ring.borrow_mut().take()? else { return Ok(()) };
@@ -250,7 +247,7 @@ impl Queue {
         let done = move |result: BlockResult| {
             let shared = &queue.shared;
             shared.bytes_in_flight.set(shared.bytes_in_flight.get() - bytes);
-            shared.throttled.borrow_mut().drain(..).for_each(Waker::wake);
+            shared.wake_throttled();
             let outcome = match result {
                 Ok(BlockReply::Data(pieces)) => Outcome::Done(pieces),
                 Ok(_) => Outcome::Done(Default::default()),
@@ -261,7 +258,7 @@ impl Queue {
         // Virtio has no status for a full disk, and a guest gives up its file system after an I/O error.
         let queue = Rc::clone(self);
         let is_wanted = move || {
-            queue.shared.throttled.borrow_mut().drain(..).for_each(Waker::wake);
+            queue.shared.wake_throttled();
             queue.phase.get() != Phase::Abandoned
         };
         cairn_access::submit_waiting(&self.shared.disk.device, op, is_wanted, Box::new(done));

@@ -5,8 +5,8 @@
 use crate::dirty_log::DirtyLog;
 use crate::disk::{SECTOR_SIZE, TRANSFER_MAX, ZERO_SECTORS_MAX};
 use crate::error::{Error, Result, require};
-use crate::memory::Memory;
-use crate::ring::{Chain, Segment};
+use crate::memory::{self, Memory};
+use crate::ring::{Chain, Segment, Segments};
 use cairn_env::Bufs;
 use cairn_env::block::BlockOp;
 use cairn_env::{Buf, BufMut};
@@ -15,7 +15,6 @@ use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT, VIRTIO_BLK_T_WRITE_ZEROES,
     VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
 };
-use vm_memory::{Bytes, GuestAddress};
 
 const HEADER_SIZE: u64 = 16;
 /// The size of `struct virtio_blk_discard_write_zeroes`.
@@ -39,8 +38,8 @@ pub(crate) enum Outcome {
 /// Where the outcome of a request goes.
 pub(crate) struct Response {
     memory: Memory,
-    data: Vec<Segment>,
-    status: GuestAddress,
+    data: Segments,
+    status: u64,
 }
 
 fn total(segments: &[Segment]) -> u64 {
@@ -58,7 +57,7 @@ fn gather(memory: &Memory, segments: &[Segment], mut skip: u64, mut out: &mut [u
         let count = out.len().min((u64::from(segment.len) - skipped) as usize);
         if count > 0 {
             let (part, rest) = std::mem::take(&mut out).split_at_mut(count);
-            memory.read_slice(part, GuestAddress(segment.address + skipped))?;
+            memory::read(memory, segment.address + skipped, part)?;
             out = rest;
         }
     }
@@ -67,6 +66,9 @@ fn gather(memory: &Memory, segments: &[Segment], mut skip: u64, mut out: &mut [u
 
 /// Two little-endian words at byte `skip` of the segments.
 fn words(memory: &Memory, segments: &[Segment], skip: u64) -> Result<[u64; 2]> {
+    if let (0, [Segment { address, len: 16.. }, ..]) = (skip, segments) {
+        return Ok(memory::read_value::<[u64; 2]>(memory, *address)?.map(u64::from_le));
+    }
     let mut words = [[0; 8]; 2];
     gather(memory, segments, skip, words.as_flattened_mut())?;
     Ok(words.map(u64::from_le_bytes))
@@ -90,9 +92,7 @@ impl Response {
         if last.len > 1 {
             chain.writable.push(Segment { len: last.len - 1, ..last });
         }
-        // A request without data keeps the allocation for the next one.
-        let data = if chain.writable.is_empty() { Vec::new() } else { std::mem::take(&mut chain.writable) };
-        Ok(Self { memory, data, status: GuestAddress(last.address + u64::from(last.len - 1)) })
+        Ok(Self { memory, data: std::mem::take(&mut chain.writable), status: last.address + u64::from(last.len - 1) })
     }
 
     /// Decodes the request. With `fua`, changes are durable when they complete.
@@ -145,8 +145,8 @@ impl Response {
             Outcome::Failed => (VIRTIO_BLK_S_IOERR, 0),
             Outcome::Unsupported => (VIRTIO_BLK_S_UNSUPP, 0),
         };
-        self.memory.write_obj(status as u8, self.status)?;
-        log.mark(self.status.0, 1)?;
+        memory::write(&self.memory, self.status, &[status as u8])?;
+        log.mark(self.status, 1)?;
         Ok(written + 1)
     }
 
@@ -161,7 +161,7 @@ impl Response {
                     room = *segments.next().ok_or(Error::Protocol("a request has no room for its data"))?;
                 }
                 let (part, after) = rest.split_at(rest.len().min(room.len as usize));
-                let copied = self.memory.write(part, GuestAddress(room.address))?;
+                let copied = memory::write(&self.memory, room.address, part)?;
                 log.mark(room.address, copied as u64)?;
                 require(copied == part.len(), "a buffer is outside the shared memory")?;
                 let count = part.len() as u32;

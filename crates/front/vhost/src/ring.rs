@@ -5,15 +5,15 @@
 use crate::dirty_log::DirtyLog;
 use crate::error::{Error, Result, require};
 use crate::inflight::Inflight;
-use crate::memory::Memory;
+use crate::memory::{self, Area, Memory};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 use virtio_bindings::virtio_ring::{
     VRING_AVAIL_F_NO_INTERRUPT, VRING_DESC_F_INDIRECT, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
 };
-use vm_memory::{Bytes, GuestAddress};
 
 const DESCRIPTOR_SIZE: u64 = 16;
 /// Both rings begin with flags and an index, of 16 bits each.
@@ -52,11 +52,14 @@ pub(crate) struct Segment {
     pub len: u32,
 }
 
+/// A small request has its data in one buffer, and its status in another.
+pub(crate) type Segments = SmallVec<Segment, 2>;
+
 /// The buffers of a request.
 #[derive(Debug, Default)]
 pub(crate) struct Chain {
     pub readable: Vec<Segment>,
-    pub writable: Vec<Segment>,
+    pub writable: Segments,
 }
 
 /// Where changes of the used ring are marked.
@@ -67,9 +70,11 @@ pub(crate) struct UsedLog {
 }
 
 pub(crate) struct Ring {
-    /// As it was at the start: the rings stay mapped while the front end replaces regions one by one.
-    memory: Memory,
-    layout: Layout,
+    /// The three parts stay mapped while the front end replaces regions one by one.
+    descriptors: Area,
+    available: Area,
+    used: Area,
+    size: u16,
     has_event_index: bool,
     inflight: Option<Inflight>,
     /// Heads that an earlier server took and did not complete.
@@ -83,19 +88,19 @@ pub(crate) struct Ring {
     last_used: [u32; 2],
 }
 
-fn at(start: u64, offset: u64) -> Result<GuestAddress> {
-    start.checked_add(offset).map(GuestAddress).ok_or(Error::Protocol("a ring ends beyond the address space"))
+fn at(start: u64, offset: u64) -> Result<u64> {
+    start.checked_add(offset).ok_or(Error::Protocol("a ring ends beyond the address space"))
 }
 
-fn last_element(memory: &Memory, layout: Layout, next_used: u16) -> Result<[u32; 2]> {
-    let slot = next_used.wrapping_sub(1) & (layout.size - 1);
-    Ok(memory.read_obj(at(layout.used, ENTRIES_AT + 8 * u64::from(slot))?)?)
+fn last_element(used: &Area, size: u16, next_used: u16) -> Result<[u32; 2]> {
+    let slot = next_used.wrapping_sub(1) & (size - 1);
+    used.read(ENTRIES_AT + 8 * u64::from(slot))
 }
 
 /// Fails for the ring of a guest that has migrated without its server. Requests complete out of order, so without
 /// records nobody can tell which of its requests are open.
 pub(crate) fn check_arrival(memory: &Memory, layout: Layout, inflight: &Inflight) -> Result<()> {
-    let load = |ring, offset| -> Result<u16> { Ok(u16::from_le(memory.load(at(ring, offset)?, Acquire)?)) };
+    let load = |ring, offset| Area::new(memory, ring)?.load(offset);
     let flags = load(layout.used, 0)?;
     let used = load(layout.used, INDEX_AT)?;
     require(
@@ -111,14 +116,15 @@ pub(crate) fn check_arrival(memory: &Memory, layout: Layout, inflight: &Inflight
 impl Ring {
     /// Starts at index `base` of the available ring, or where the inflight records say.
     pub fn new(
-        memory: Memory,
+        memory: &Memory,
         layout: Layout,
         base: u16,
         has_event_index: bool,
         mut inflight: Option<Inflight>,
     ) -> Result<Self> {
         require(layout.size.is_power_of_two(), "the size of a queue is not a power of two")?;
-        let next_used = u16::from_le(memory.load(at(layout.used, INDEX_AT)?, Acquire)?);
+        let used = Area::new(memory, layout.used)?;
+        let next_used = used.load(INDEX_AT)?;
         let (repeated, next_available) = match &mut inflight {
             Some(inflight) => {
                 let left = inflight.recover(next_used)?;
@@ -129,10 +135,12 @@ impl Ring {
         };
         let checked_used = next_used;
         let used_log = None;
-        let last_used = last_element(&memory, layout, next_used)?;
+        let last_used = last_element(&used, layout.size, next_used)?;
         Ok(Self {
-            memory,
-            layout,
+            descriptors: Area::new(memory, layout.descriptors)?,
+            available: Area::new(memory, layout.available)?,
+            used,
+            size: layout.size,
             has_event_index,
             inflight,
             repeated,
@@ -149,15 +157,11 @@ impl Ring {
     }
 
     fn mark_used(&self, offset: u64, len: u64) -> Result<()> {
-        self.used_log.as_ref().map_or(Ok(()), |used| used.log.mark(at(used.address, offset)?.0, len))
-    }
-
-    fn load(&self, ring: u64, offset: u64) -> Result<u16> {
-        Ok(u16::from_le(self.memory.load(at(ring, offset)?, Acquire)?))
+        self.used_log.as_ref().map_or(Ok(()), |used| used.log.mark(at(used.address, offset)?, len))
     }
 
     fn slot(&self, index: u16) -> u64 {
-        u64::from(index & (self.layout.size - 1))
+        u64::from(index & (self.size - 1))
     }
 
     /// Marks a queue that has stopped with all its requests answered.
@@ -167,20 +171,19 @@ impl Ring {
 
     /// Clears that mark, and returns its token.
     pub fn take_mark(&self) -> Result<Option<u16>> {
-        let flags = self.load(self.layout.used, 0)?;
+        let flags = self.used.load(0)?;
         let token = token_in(flags).filter(|_| self.next_used != 0);
         self.replace_flags(if token.is_some() { flags } else { DRAINED }, 0).map(|()| token)
     }
 
     fn replace_flags(&self, old: u16, new: u16) -> Result<()> {
-        let used = self.layout.used;
         // After a kexec, the guest has put the memory to another use before it resets the disk.
-        let found = (self.load(used, 0)?, self.load(used, INDEX_AT)?);
-        let last = last_element(&self.memory, self.layout, self.next_used)?;
+        let found = (self.used.load(0)?, self.used.load(INDEX_AT)?);
+        let last = last_element(&self.used, self.size, self.next_used)?;
         if self.next_used == 0 || (found, last) != ((old, self.next_used), self.last_used) {
             return Ok(());
         }
-        self.memory.store(new.to_le(), at(used, 0)?, Release)?;
+        self.used.store(0, new)?;
         self.mark_used(0, 2)
     }
 
@@ -194,7 +197,7 @@ impl Ring {
 
     /// Whether there is a request to take. Unlike [`Ring::take`], it asks for no kick.
     pub fn has_request(&self) -> Result<bool> {
-        Ok(self.has_repeated() || self.load(self.layout.available, INDEX_AT)? != self.next_available)
+        Ok(self.has_repeated() || self.available.load(INDEX_AT)? != self.next_available)
     }
 
     /// Takes the head of the next request. If there is none, the guest will kick for the next.
@@ -202,15 +205,15 @@ impl Ring {
         if let Some(head) = self.repeated.pop_front() {
             return Ok(Some(head));
         }
-        let Layout { size, available, used, .. } = self.layout;
-        let mut end = self.load(available, INDEX_AT)?;
+        let size = self.size;
+        let mut end = self.available.load(INDEX_AT)?;
         if end == self.next_available && self.has_event_index {
             let event_at = ENTRIES_AT + 8 * u64::from(size);
-            self.memory.store(end.to_le(), at(used, event_at)?, Relaxed)?;
+            self.used.store(event_at, end)?;
             self.mark_used(event_at, 2)?;
             // A request that was added before the guest saw that store comes without a kick.
             fence(SeqCst);
-            end = self.load(available, INDEX_AT)?;
+            end = self.available.load(INDEX_AT)?;
         }
         if end == self.next_available {
             return Ok(None);
@@ -218,7 +221,7 @@ impl Ring {
         let is_possible =
             end.wrapping_sub(self.next_available) <= size && self.next_available.wrapping_sub(self.next_used) < size;
         require(is_possible, "the guest offers more requests than the queue holds")?;
-        let head = self.load(available, ENTRIES_AT + 2 * self.slot(self.next_available))?;
+        let head = self.available.load(ENTRIES_AT + 2 * self.slot(self.next_available))?;
         require(head < size, "a request begins outside the descriptor table")?;
         if let Some(inflight) = &mut self.inflight {
             inflight.taken(head)?;
@@ -231,29 +234,30 @@ impl Ring {
     pub fn walk(&self, head: u16, memory: &Memory, chain: &mut Chain) -> Result<()> {
         chain.readable.clear();
         chain.writable.clear();
-        let mut table = self.layout.descriptors;
-        let mut count = u64::from(self.layout.size);
+        let mut indirect_table = None;
+        let mut count = u64::from(self.size);
         let mut index = u64::from(head);
-        let mut is_indirect = false;
         for _ in 0..=CHAIN_MAX {
             require(index < count, "a chain leaves its descriptor table")?;
-            let source = if is_indirect { memory } else { &self.memory };
-            let [address, rest] = source.read_obj::<[u64; 2]>(at(table, index * DESCRIPTOR_SIZE)?)?.map(u64::from_le);
+            let descriptor: [u64; 2] = match indirect_table {
+                None => self.descriptors.read(index * DESCRIPTOR_SIZE)?,
+                Some(table) => memory::read_value(memory, at(table, index * DESCRIPTOR_SIZE)?)?,
+            };
+            let [address, rest] = descriptor.map(u64::from_le);
             let len = rest as u32;
             let flags = u32::from((rest >> 32) as u16);
             let next = rest >> 48;
             if flags & VRING_DESC_F_INDIRECT != 0 {
-                require(!is_indirect, "an indirect table refers to another")?;
-                table = address;
+                require(indirect_table.replace(address).is_none(), "an indirect table refers to another")?;
                 count = u64::from(len) / DESCRIPTOR_SIZE;
                 index = 0;
-                is_indirect = true;
                 continue;
             }
             require(address.checked_add(len.into()).is_some(), "a buffer ends beyond the address space")?;
-            let segments = if flags & VRING_DESC_F_WRITE != 0 { &mut chain.writable } else { &mut chain.readable };
-            if len > 0 {
-                segments.push(Segment { address, len });
+            if len > 0 && flags & VRING_DESC_F_WRITE != 0 {
+                chain.writable.push(Segment { address, len });
+            } else if len > 0 {
+                chain.readable.push(Segment { address, len });
             }
             if flags & VRING_DESC_F_NEXT == 0 {
                 return Ok(());
@@ -265,16 +269,15 @@ impl Ring {
 
     /// Completes a request, of whose buffers `written` bytes were filled.
     pub fn complete(&mut self, head: u16, written: u32) -> Result<()> {
-        let used = self.layout.used;
         let entry_at = ENTRIES_AT + 8 * self.slot(self.next_used);
         self.last_used = [u32::from(head).to_le(), written.to_le()];
-        self.memory.write_obj(self.last_used, at(used, entry_at)?)?;
+        self.used.write(entry_at, self.last_used)?;
         self.mark_used(entry_at, 8)?;
         self.next_used = self.next_used.wrapping_add(1);
         if let Some(inflight) = &self.inflight {
             inflight.completing(head)?;
         }
-        self.memory.store(self.next_used.to_le(), at(used, INDEX_AT)?, Release)?;
+        self.used.store(INDEX_AT, self.next_used)?;
         self.mark_used(INDEX_AT, 2)?;
         self.inflight.as_ref().map_or(Ok(()), |inflight| inflight.completed(head, self.next_used))
     }
@@ -287,11 +290,10 @@ impl Ring {
             return Ok(false);
         }
         fence(SeqCst);
-        let Layout { size, available, .. } = self.layout;
         if !self.has_event_index {
-            return Ok(u32::from(self.load(available, 0)?) & VRING_AVAIL_F_NO_INTERRUPT == 0);
+            return Ok(u32::from(self.available.load(0)?) & VRING_AVAIL_F_NO_INTERRUPT == 0);
         }
-        let event = self.load(available, ENTRIES_AT + 2 * u64::from(size))?;
+        let event = self.available.load(ENTRIES_AT + 2 * u64::from(self.size))?;
         Ok(new.wrapping_sub(event).wrapping_sub(1) < new.wrapping_sub(old))
     }
 }

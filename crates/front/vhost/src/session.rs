@@ -327,7 +327,7 @@ impl Session {
         }
         // With an inflight region that is in use, the guest has stayed, and this server has restarted.
         let has_moved = inflight.as_ref().map_or(Ok(true), |inflight| inflight.is_new())?;
-        let mut ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
+        let mut ring = Ring::new(&memory, layout, vring.base, has_event_index, inflight)?;
         ring.set_used_log(vring.used_log(&self.shared.log));
         let token = ring.take_mark()?;
         self.migratable.iter().for_each(|volume| volume.started(token, has_moved));

@@ -75,7 +75,7 @@ impl Guest {
 
     fn ring(&self, region: Option<&InflightRegion>) -> Ring {
         let inflight = region.map(|region| region.queue(0, LAYOUT.size).unwrap());
-        Ring::new(Rc::clone(&self.0), LAYOUT, 0, true, inflight).unwrap()
+        Ring::new(&self.0, LAYOUT, 0, true, inflight).unwrap()
     }
 }
 
@@ -264,7 +264,7 @@ fn completions_share_an_interrupt_and_an_abandoned_queue_leaves_guest_memory_alo
         let mut interrupts = || theirs.read(&mut [0; 256]).unwrap_or(0) / 8;
         let events = Rc::new(File::from(OwnedFd::from(ours)));
         let start = |base| {
-            let ring = Ring::new(Rc::clone(&guest.0), LAYOUT, base, false, None).unwrap();
+            let ring = Ring::new(&guest.0, LAYOUT, base, false, None).unwrap();
             Queue::start(Rc::clone(&shared), ring, &events, Some(Rc::clone(&events))).unwrap()
         };
 

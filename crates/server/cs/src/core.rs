@@ -16,6 +16,7 @@
 //! | `MdsLink` | Registration, heartbeats and reports |
 //! | `Scrub`, `Checks` | Finding damage, and repairing it in place |
 //! | `Upkeep` | Compaction and discards |
+//! | `Duties` | Whether a turn visits the background work |
 //!
 //! [`CsCore`] dispatches events, and runs the sequences that span owners: reads and writes in `data`, other requests in
 //! `calls`, operations that wait for a volume's writes in `control`, the cluster's `orders`, and `transfers`.
@@ -30,6 +31,7 @@ mod comparison;
 mod completeness;
 mod control;
 mod data;
+mod duties;
 mod flush;
 mod health;
 mod incomplete;
@@ -59,9 +61,10 @@ use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, Location};
 use cairn_wire::pass::HostKey;
 use cairn_wire::reach::ECHO_ID;
-use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
+use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process, ReadForLink};
 use check::Checks;
 use data::DataCall;
+use duties::Duties;
 use flush::Flushes;
 use health::Health;
 use incomplete::IncompleteReplicas;
@@ -145,6 +148,7 @@ pub struct CsCore {
     scrub: Scrub,
     upkeep: Upkeep,
     checks: Checks,
+    duties: Duties,
     opened: Option<StartReport>,
     archive_needs: u64,
     /// The checkpoint of a planned stop is written.
@@ -174,6 +178,7 @@ impl CsCore {
             peers: Peers::default(),
             pass_relay: PassRelay::default(),
             checks: Checks::default(),
+            duties: Duties::default(),
             opened: None,
             archive_needs: 0,
             stop_ready: false,
@@ -184,21 +189,18 @@ impl CsCore {
     }
 
     /// Sends the store's disk requests out and takes its answers until it has no more.
+    #[inline]
     fn pump(&mut self, now: Now, out: &mut Effects) {
+        if !self.storage.output().is_empty() {
+            self.take_output(now, out);
+        }
+    }
+
+    fn take_output(&mut self, now: Now, out: &mut Effects) {
         loop {
-            out.disk.extend(self.storage.output().disk.drain(..).map(|request| (DiskIndex(0), request)));
-            out.disk.extend(self.storage.output().index_copy.drain(..).map(|request| (INDEX_DISK, request)));
-            if let Some(opened) = self.storage.output().opened.take() {
-                match opened {
-                    Ok(report) => self.on_opened(now, report, out),
-                    Err(error) => {
-                        let reason = why_not_opened(&self.config.repository, &error);
-                        self.health.exit(reason, out);
-                    }
-                }
-            }
-            for notice in std::mem::take(&mut self.storage.output().notices) {
-                self.on_notice(now, notice, out);
+            self.send_disk_requests(out);
+            if self.storage.output().opened.is_some() || !self.storage.output().notices.is_empty() {
+                self.take_news(now, out);
             }
             if self.storage.output().done.is_empty() {
                 return;
@@ -210,6 +212,43 @@ impl CsCore {
             if self.storage.output().done.is_empty() {
                 self.storage.output().done = done;
             }
+        }
+    }
+
+    fn send_disk_requests(&mut self, out: &mut Effects) {
+        let first = out.disk.len();
+        let output = self.storage.output();
+        if !output.disk.is_empty() {
+            out.disk.extend(output.disk.drain(..).map(|request| (DiskIndex(0), request)));
+        }
+        if !output.index_copy.is_empty() {
+            out.disk.extend(output.index_copy.drain(..).map(|request| (INDEX_DISK, request)));
+        }
+        for (disk, request) in &out.disk[first..] {
+            // A journal gives the store's requests other ids.
+            if *disk != INDEX_DISK
+                && !self.upkeep.has_journal()
+                && let Some(link) = self.storage.link_of_whole_read(request)
+                && self.links.passes(link).is_none()
+            {
+                out.reads_for_links.push(ReadForLink { disk: *disk, io: request.io, link });
+            }
+        }
+    }
+
+    #[cold]
+    fn take_news(&mut self, now: Now, out: &mut Effects) {
+        self.duties.wake();
+        match self.storage.output().opened.take() {
+            Some(Ok(report)) => self.on_opened(now, report, out),
+            Some(Err(error)) => {
+                let reason = why_not_opened(&self.config.repository, &error);
+                self.health.exit(reason, out);
+            }
+            None => {}
+        }
+        for notice in std::mem::take(&mut self.storage.output().notices) {
+            self.on_notice(now, notice, out);
         }
     }
 
@@ -330,6 +369,9 @@ impl CsCore {
 
     fn on_done(&mut self, now: Now, token: u64, result: Result<StoreReply, StoreError>, out: &mut Effects) {
         let pending = self.storage.complete(token);
+        if result.is_err() || !pending.is_for_client() {
+            self.duties.wake();
+        }
         if let Err(StoreError::Failed { what }) = &result {
             self.note_failed(now, what.clone(), out);
         }
@@ -372,7 +414,15 @@ impl CsCore {
     }
 
     fn on_net(&mut self, now: Now, event: NetEvent, out: &mut Effects) {
+        let is_request =
+            matches!(&event, NetEvent::Frame { link, frame } if link.is_accepted() && frame.kind == FrameKind::Data);
+        if is_request {
+            self.duties.note_traffic()
+        } else {
+            self.duties.wake()
+        }
         match event {
+            NetEvent::Frame { link, frame } if is_request => self.on_frame(now, link, frame, out),
             _ if self.mds.is_probe(event.link()) => self.mds.on_probe_event(now.mono, &event, out),
             _ if self.pass_relay.has(event.link()) => {
                 if let Some((cs, generation)) = self.pass_relay.on_event(&event, self.links.pass_rules(), out) {
@@ -446,21 +496,12 @@ impl CsCore {
     }
 
     fn turn(&mut self, now: Now, out: &mut Effects) {
-        if self.is_open() && self.links.has_held_frames() {
-            self.process_held_frames(now, out);
-        }
-        if self.opened.is_some() {
-            let (mds, mut context) = self.mds_with_context();
-            mds.turn(&mut context, now, out);
-            self.peers.watch(&mut self.link_ids, now, out);
-            self.rebuild_turn(now, out);
-            if self.checks.turn(&mut self.storage, &mut self.mds, &self.health, &self.traffic, now) {
-                self.fetch_for_repair(now, out);
-            }
-            self.scrub.turn(&mut self.storage, &mut self.rng, &self.health, &self.traffic, now);
-            self.upkeep.turn(&mut self.storage, &self.admission, &self.health, &self.traffic, &self.rebuilds, now.mono);
+        let is_full = self.duties.take_due(now.mono) || self.rebuilds.is_running() || !self.is_open();
+        if is_full {
+            self.visit_duties(now, out);
+        } else {
+            self.upkeep.keep_order(&mut self.storage, &self.admission, &self.health, now.mono);
             self.links.is_catching_up = self.storage.store().is_catching_up();
-            self.volumes.settle_if_due(&mut self.storage, &mut self.incomplete, &self.health, now);
         }
         loop {
             if self.opened.is_some() {
@@ -477,12 +518,40 @@ impl CsCore {
         if !self.health.is_failed() {
             self.flushes.assert_bound();
         }
-        self.volumes.evict_idle(&self.flushes, now);
-        self.health.exit_after_stall(&self.config, now, out);
-        self.arm(now, out);
+        if is_full {
+            self.volumes.evict_idle(&self.flushes, now);
+            self.health.exit_after_stall(&self.config, now, out);
+            self.arm_for_duties(now, out);
+        } else {
+            let store = self.storage.store();
+            let mut next = if store.wants_turn() { now.mono } else { self.duties.wake_at() };
+            next = store.keep_order_at().map_or(next, |at| at.min(next));
+            self.arm(now, next, out);
+        }
     }
 
-    fn arm(&mut self, now: Now, out: &mut Effects) {
+    #[inline(never)]
+    fn visit_duties(&mut self, now: Now, out: &mut Effects) {
+        if self.is_open() && self.links.has_held_frames() {
+            self.process_held_frames(now, out);
+        }
+        if self.opened.is_some() {
+            let (mds, mut context) = self.mds_with_context();
+            mds.turn(&mut context, now, out);
+            self.peers.watch(&mut self.link_ids, now, out);
+            self.rebuild_turn(now, out);
+            if self.checks.turn(&mut self.storage, &mut self.mds, &self.health, &self.traffic, now) {
+                self.fetch_for_repair(now, out);
+            }
+            self.scrub.turn(&mut self.storage, &mut self.rng, &self.health, &self.traffic, now);
+            self.upkeep.turn(&mut self.storage, &self.admission, &self.health, &self.traffic, &self.rebuilds, now.mono);
+            self.links.is_catching_up = self.storage.store().is_catching_up();
+            self.volumes.settle_if_due(&mut self.storage, &mut self.incomplete, &self.health, now);
+        }
+    }
+
+    #[inline(never)]
+    fn arm_for_duties(&mut self, now: Now, out: &mut Effects) {
         if self.opened.is_none() {
             return;
         }
@@ -503,7 +572,12 @@ impl CsCore {
         .into_iter()
         .flatten()
         .min();
-        let Some(next) = next else { return };
+        if let Some(next) = next {
+            self.arm(now, next, out);
+        }
+    }
+
+    fn arm(&mut self, now: Now, next: Instant, out: &mut Effects) {
         let next = next.max(now.mono + Duration::from_micros(100));
         if self.armed.is_none_or(|armed| armed <= now.mono || next < armed) {
             self.armed = Some(next);
@@ -519,8 +593,18 @@ impl Process for CsCore {
             Event::Start => self.storage.start(),
             Event::Net(event) => self.on_net(now, event, out),
             Event::Disk(INDEX_DISK, done) => self.storage.index_copy_done(done),
-            Event::Disk(_, done) => self.health.on_disk(&mut self.storage, now, done, out),
-            Event::Timer => self.armed = None,
+            Event::Disk(_, done) => {
+                if done.result.is_ok() {
+                    self.duties.note_traffic()
+                } else {
+                    self.duties.wake()
+                }
+                self.health.on_disk(&mut self.storage, now, done, out);
+            }
+            Event::Timer => {
+                self.armed = None;
+                self.duties.wake();
+            }
             Event::Turn => {
                 self.turn(now, out);
                 return;

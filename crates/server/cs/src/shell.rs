@@ -490,6 +490,7 @@ async fn wait_for_pause(dir: &Path, wanted: bool, period: Duration) {
 /// # Errors
 /// [`CsRunError`] saying what is wrong and what to do.
 pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
+    cairn_env_real::event_loop::enable();
     let ran = cairn_env_real::block_on_local(async {
         let mut running = start(config).await?;
         let mut terminate =

@@ -457,6 +457,18 @@ pub struct StoreOutput {
     pub notices: Vec<Notice>,
 }
 
+impl StoreOutput {
+    /// True when the caller has nothing to take.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.disk.is_empty()
+            && self.index_copy.is_empty()
+            && self.done.is_empty()
+            && self.opened.is_none()
+            && self.notices.is_empty()
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenReport {
     pub cluster: ClusterId,

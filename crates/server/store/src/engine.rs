@@ -21,7 +21,7 @@ use crate::settling::Settling;
 use crate::stage::Mutation;
 use crate::state::State;
 use crate::tree::Tree;
-use crate::write::Group;
+use crate::write::{Group, SpareLists};
 use cairn_env::{Buf, BufMut, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ChunkId, ClusterId};
@@ -157,6 +157,7 @@ pub(crate) struct Engine {
     pub(crate) applied: ChainPosition,
     pub(crate) header_pool: Vec<BufMut>,
     pub(crate) record_pool: RecordWriter,
+    pub(crate) spare: SpareLists,
     pub(crate) inflight_new: u64,
     pub(crate) inflight_leaves: u64,
     /// Blocks of the deferred writes that are not answered yet. Their slots are reserved.
@@ -231,6 +232,7 @@ impl Engine {
             applied: seed.chain,
             header_pool: Vec::new(),
             record_pool: RecordWriter::default(),
+            spare: SpareLists::default(),
             inflight_new: 0,
             inflight_leaves: 0,
             deferred_blocks: 0,

@@ -249,6 +249,13 @@ impl Store {
         self.route_index(out);
     }
 
+    /// The token of the request for whose blocks this device read is. None for a read of the index.
+    pub fn token_of_read(&self, io: cairn_env::IoId) -> Option<u64> {
+        let engine = self.engine()?;
+        let crate::engine::Io::Read { read, .. } = engine.ios.get(&io.0)? else { return None };
+        Some(engine.reads.get(read)?.token)
+    }
+
     /// True if [`Store::turn`] has work that no disk completion will trigger.
     pub fn wants_turn(&self) -> bool {
         let Some(engine) = self.engine() else { return false };

@@ -14,6 +14,7 @@ use crate::stage::{Change, Mutation};
 use cairn_env::{Buf, BufMut, DiskOp};
 use cairn_stdx::planted;
 use cairn_types::reserve;
+use smallvec::SmallVec;
 
 /// Most blocks of one write record: a piece that fits a header whatever the fragmentation.
 const PIECE_BLOCKS_MAX: u32 = 128;
@@ -47,6 +48,13 @@ pub(crate) struct Group {
     pub finished: Vec<Mutation>,
     new_slots: u64,
     leaves: u64,
+}
+
+/// The emptied lists of earlier groups.
+#[derive(Default)]
+pub(crate) struct SpareLists {
+    data: Vec<Buf>,
+    finished: Vec<Vec<Mutation>>,
 }
 
 enum Admission {
@@ -90,8 +98,8 @@ impl Engine {
         let mut writer = std::mem::take(&mut self.record_pool);
         writer.bytes.clear();
         writer.count = 0;
-        let mut data: Vec<Buf> = Vec::new();
-        let mut sums = GroupSums::default();
+        let mut data = std::mem::take(&mut self.spare.data);
+        let mut sums = GroupSums { finished: self.spare.finished.pop().unwrap_or_default(), ..GroupSums::default() };
         let mut room = GROUP_BODY_BYTES - RUN_BYTES;
         let settles = self.settling.unlogged.len().min(SETTLES_PER_GROUP);
         room -= settles * SETTLE_RECORD_BYTES;
@@ -360,7 +368,7 @@ impl Engine {
     }
 
     /// Writes a group: takes slots, seals the header, issues one device write a run.
-    fn emit_group(&mut self, writer: RecordWriter, data: Vec<Buf>, sums: GroupSums, out: &mut StoreOutput) {
+    fn emit_group(&mut self, writer: RecordWriter, mut data: Vec<Buf>, sums: GroupSums, out: &mut StoreOutput) {
         let runs = self.state.space.take_group(&sums.parts);
         let number = self.formed.group + 1;
         let fixed = GroupHeader {
@@ -385,7 +393,7 @@ impl Engine {
         self.chain_blocks += sums.blocks;
         self.inflight_new += sums.new_slots;
         self.inflight_leaves += sums.leaves;
-        let mut slices = Slices { bufs: data.into_iter(), rest: None };
+        let mut slices = Slices { bufs: data.drain(..), rest: None };
         let mut pending = 0;
         for (i, run) in fixed.runs.iter().enumerate() {
             let mut bufs = Vec::with_capacity(8);
@@ -401,6 +409,8 @@ impl Engine {
             let number = if i > 0 && planted!("store_ack_before_data") { 0 } else { number };
             self.issue(Io::Group { number }, op, out);
         }
+        drop(slices);
+        self.spare.data = data;
         self.groups.push_back(Group {
             number,
             header,
@@ -419,7 +429,7 @@ impl Engine {
             group.pending -= 1;
         }
         while self.groups.front().is_some_and(|group| group.pending == 0) {
-            let group = self.groups.pop_front().expect("looked at above");
+            let mut group = self.groups.pop_front().expect("looked at above");
             assert_eq!(group.number, self.applied.group + 1, "groups are applied in order");
             self.inflight_new -= group.new_slots;
             self.inflight_leaves -= group.leaves;
@@ -435,8 +445,11 @@ impl Engine {
             assert!(leftover.is_none(), "group {} has a data slot without a checksum", group.number);
             self.state.space.release(group.fixed.runs[0].start);
             self.applied = group.fixed.position(group.checksum);
-            for mutation in group.finished {
+            for mutation in group.finished.drain(..) {
                 self.finish(mutation, group.number, out);
+            }
+            if self.spare.finished.len() < HEADER_POOL_MAX {
+                self.spare.finished.push(group.finished);
             }
             if let (true, Ok(buf)) = (self.header_pool.len() < HEADER_POOL_MAX, group.header.try_into_mut()) {
                 self.header_pool.push(buf);
@@ -449,7 +462,7 @@ impl Engine {
 struct GroupSums {
     blocks: u64,
     /// The same blocks in order, by where they go.
-    parts: Vec<(Placement, u64)>,
+    parts: SmallVec<(Placement, u64), 2>,
     unmapped_blocks: u32,
     new_slots: u64,
     leaves: u64,
@@ -507,13 +520,13 @@ fn record_piece(mutation: &Mutation, first: u32, blocks: u32, writer: &mut Recor
 }
 
 /// Hands out the data of a group slot by slot, without copying.
-struct Slices {
-    bufs: std::vec::IntoIter<Buf>,
+struct Slices<'a> {
+    bufs: std::vec::Drain<'a, Buf>,
     /// A buffer partly handed out, and how far.
     rest: Option<(Buf, usize)>,
 }
 
-impl Slices {
+impl Slices<'_> {
     fn take(&mut self, mut slots: usize, out: &mut Vec<Buf>) {
         while slots > 0 {
             let (buf, at) = match self.rest.take() {

@@ -78,6 +78,7 @@ pub async fn serve(
 
 /// Starts all threads at once, because guests wait meanwhile.
 async fn connect(config: &Config, count: usize) -> Result<Vec<Handle>> {
+    cairn_env_real::event_loop::enable();
     let mut connecting = JoinSet::new();
     for _ in 0..count {
         let client = config.client.clone();

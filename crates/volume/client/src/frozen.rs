@@ -10,7 +10,7 @@ use cairn_env::Buf;
 use cairn_stdx::Slab;
 use cairn_types::{BLOCK_SIZE, Duration, Epoch, Instant, Sequence, VolumeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_FROZEN, FLAG_ZERO};
+use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_FROZEN, FLAG_TIMED, FLAG_ZERO};
 use cairn_wire::mds::{ChunkEntry, ReplicaRole};
 use std::ops::Range;
 use std::rc::Rc;
@@ -256,7 +256,7 @@ impl Pending {
         }
         let request = DataRequest {
             op: DataOp::Read,
-            flags: FLAG_FROZEN,
+            flags: FLAG_FROZEN | FLAG_TIMED,
             volume,
             chunk,
             version,

@@ -1,50 +1,70 @@
 //! Whether a server on this host keeps up with the reads that it gets. See `docs/design/locality.md`.
+//!
+//! It is judged by the time that its store reports. A round trip would also count the time in which this process did
+//! not run, and that is no reason to ask another host.
 
 use cairn_types::{Duration, Instant};
 
-/// A local server is preferred while its latency is at most this.
+/// A local server is preferred while its store takes at most this, or at most the round trip to other hosts.
 const PROMPT: Duration = Duration::from_millis(2);
 /// A request may wait this much longer for each MiB that the server delivers meanwhile.
 const PER_MIB: Duration = Duration::from_millis(1);
-/// After a read this slow, other hosts are preferred for [`AVOID_FOR`].
+/// After a read this slow, other hosts are preferred for [`REMEMBER_FOR`].
 const SLOW_READ: Duration = Duration::from_millis(100);
-const AVOID_FOR: Duration = Duration::from_secs(5);
+const REMEMBER_FOR: Duration = Duration::from_secs(5);
 
-/// When a request was sent, and how many bytes its server had delivered by then.
-#[derive(Clone, Copy)]
-pub(crate) struct Asked(pub Instant, pub u64);
+/// A time that was measured lately.
+#[derive(Default)]
+struct Recent {
+    time: Duration,
+    valid_until: Instant,
+}
 
-/// The recent reads from one server.
+impl Recent {
+    fn set(&mut self, now: Instant, time: Duration) {
+        *self = Self { time, valid_until: now + REMEMBER_FOR };
+    }
+
+    fn get(&self, now: Instant) -> Duration {
+        if now < self.valid_until { self.time } else { Duration::ZERO }
+    }
+}
+
+/// The mean round trip of the recent reads from other hosts.
+#[derive(Default)]
+pub(crate) struct RemotePace(Recent);
+
+impl RemotePace {
+    pub fn answered(&mut self, now: Instant, mean: Duration) {
+        self.0.set(now, mean);
+    }
+}
+
+/// The recent reads from a server on this host.
 #[derive(Default)]
 pub(crate) struct ReadPace {
     pub delivered: u64,
-    /// When it last answered a read, and that read's delay.
-    last: Option<(Instant, Duration)>,
+    /// The part of the last read's time in the store that the transfers meanwhile do not explain.
+    delay: Recent,
 }
 
 impl ReadPace {
-    pub fn answered(&mut self, now: Instant, asked: Asked, bytes: usize) {
+    /// The read was sent when the server had delivered `delivered_before` bytes.
+    pub fn answered(&mut self, now: Instant, delivered_before: u64, bytes: usize, store_time: Duration) {
         self.delivered += bytes as u64;
-        self.last = Some((now, self.delay(now, asked)));
+        let delay = match u32::try_from((self.delivered - delivered_before) >> 20).unwrap_or(u32::MAX) {
+            0 => store_time,
+            mib => store_time.saturating_sub(PER_MIB * mib),
+        };
+        self.delay.set(now, delay);
     }
 
-    /// `oldest` is the oldest request that it has not answered.
-    pub fn is_prompt(&self, now: Instant, oldest: Option<Asked>) -> bool {
-        self.last_delay(now) <= PROMPT && oldest.is_none_or(|asked| self.delay(now, asked) <= PROMPT)
+    pub fn is_prompt(&self, now: Instant, remote: &RemotePace) -> bool {
+        self.delay.get(now) <= PROMPT.max(remote.0.get(now))
     }
 
     pub fn is_sluggish(&self, now: Instant) -> bool {
-        self.last_delay(now) > SLOW_READ
-    }
-
-    fn last_delay(&self, now: Instant) -> Duration {
-        self.last.filter(|(at, _)| now < *at + AVOID_FOR).map_or(Duration::ZERO, |(_, delay)| delay)
-    }
-
-    /// The part of a request's wait that the transfers meanwhile do not explain.
-    fn delay(&self, now: Instant, Asked(at, delivered): Asked) -> Duration {
-        let mib = u32::try_from((self.delivered - delivered) >> 20).unwrap_or(u32::MAX);
-        now.saturating_since(at).saturating_sub(PER_MIB * mib)
+        self.delay.get(now) > SLOW_READ
     }
 }
 
@@ -52,14 +72,16 @@ impl ReadPace {
 mod tests {
     use super::*;
 
+    fn at(ms: u64) -> Instant {
+        Instant(ms * 1_000_000)
+    }
+
     /// Whether a server is prompt after each answer to eight reads that were sent together.
     fn verdicts(bytes: usize, each_us: u64) -> Vec<bool> {
         let mut pace = ReadPace::default();
-        let asked = Asked(Instant(0), 0);
         let answer = |count: u64| {
-            let now = Instant(count * each_us * 1000);
-            pace.answered(now, asked, bytes);
-            pace.is_prompt(now, (count < 8).then_some(asked))
+            pace.answered(at(count), 0, bytes, Duration::from_micros(count * each_us));
+            pace.is_prompt(at(count), &RemotePace::default())
         };
         (1..=8).map(answer).collect()
     }
@@ -72,12 +94,20 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_owes_an_answer_is_not_prompt_and_a_slow_read_is_remembered_for_a_while() {
+    fn a_slow_disk_stays_preferred_while_other_hosts_are_slower() {
         let mut pace = ReadPace::default();
-        let asked = Asked(Instant(0), 0);
-        let at = |ms: u64| Instant(ms * 1_000_000);
-        assert!(pace.is_prompt(at(3), None) && !pace.is_prompt(at(3), Some(asked)));
-        pace.answered(at(200), asked, 4096);
-        assert!(pace.is_sluggish(at(5000)) && !pace.is_sluggish(at(5200)) && pace.is_prompt(at(5200), None));
+        let mut remote = RemotePace::default();
+        remote.answered(at(0), Duration::from_millis(9));
+        pace.answered(at(1000), 0, 4096, Duration::from_millis(8));
+        assert!(pace.is_prompt(at(1000), &remote));
+        assert!(!pace.is_prompt(at(5000), &remote));
+    }
+
+    #[test]
+    fn a_slow_read_is_remembered_for_a_while() {
+        let mut pace = ReadPace::default();
+        pace.answered(at(200), 0, 4096, Duration::from_millis(200));
+        assert!(pace.is_sluggish(at(5000)) && !pace.is_prompt(at(5000), &RemotePace::default()));
+        assert!(!pace.is_sluggish(at(5200)) && pace.is_prompt(at(5200), &RemotePace::default()));
     }
 }

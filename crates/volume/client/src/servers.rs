@@ -33,7 +33,7 @@ pub(crate) use request::{Answer, Ask, CallFor, Owner, Packet};
 
 use crate::config::{CONGESTED_TIMEOUT, CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
-use crate::read_pace::{Asked, ReadPace};
+use crate::read_pace::{ReadPace, RemotePace};
 use crate::timers::Timer;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, CsId, Duration, HostId, Instant, NodeId};
@@ -165,6 +165,8 @@ struct Server {
     preconnected_at: Option<Instant>,
     reads: ReadPace,
     read_latency: ReadLatency,
+    /// It has answered nothing since scans found one of its reads unanswered.
+    is_silent: bool,
     read_cost: ReadCost,
     write_lag: Lag,
     read_lag: Lag,
@@ -219,6 +221,33 @@ impl Server {
         now.saturating_since(reported) < KNOWN_FOR && self.window.iter().flatten().chain(&self.waiting).any(is_new)
     }
 
+    fn has_room(&self) -> bool {
+        self.in_flight < LINK_WINDOW && self.window.len() < SPAN_MAX && self.bytes.is_open()
+    }
+
+    /// Sends a request for which the window has room.
+    #[inline]
+    fn transmit(&mut self, io: &mut Io<'_>, link: LinkId, mut sent: Sent) {
+        let Packet { kind, ref prefix, ref payload, reply_size, .. } = *sent.packet;
+        let payload_size = sent.packet.payload_size();
+        self.sent_bytes += (FRAME_HEADER_SIZE + prefix.len() + payload_size) as u64;
+        let size = if planted!("window_counts_requests") { 0 } else { payload_size + reply_size };
+        let id = self.base + self.window.len() as u64;
+        io.out.net.push(NetEffect::Send {
+            link,
+            kind,
+            id,
+            prefix: Prefix::from(&prefix[..]),
+            payload: payload.clone(),
+        });
+        sent.at = io.now;
+        sent.delivered = self.reads.delivered;
+        sent.end = self.sent_bytes;
+        sent.ticket = Some(self.bytes.take(io.now, size));
+        self.window.push_back(Some(sent));
+        self.in_flight += 1;
+    }
+
     /// Removes cancelled requests from the window.
     fn remove_cancelled(&mut self) {
         for place in &mut self.window {
@@ -246,6 +275,7 @@ impl Server {
             self.waiting.push_front(sent);
         }
         self.in_flight = 0;
+        self.is_silent = false;
     }
 
     fn trim(&mut self) {
@@ -269,6 +299,7 @@ pub(crate) struct Servers {
     congestion: Congestion,
     adopted_session: Option<ClientId>,
     late_reads: LateReads,
+    remote_reads: RemotePace,
     passes: passes::Passes,
     pub(crate) packets: request::SparePackets,
     /// Drained by the core.
@@ -323,6 +354,7 @@ impl Servers {
             preconnected_at: None,
             reads: ReadPace::default(),
             read_latency: ReadLatency::default(),
+            is_silent: false,
             read_cost: ReadCost::default(),
             write_lag: Lag::default(),
             read_lag: Lag::default(),
@@ -355,6 +387,11 @@ impl Servers {
         let addr = server.addr;
         let waiting = server.waiting.len();
         format!("link {state:?} to {addr:?}, asked [{}], {waiting} more to send", asked.join(", "))
+    }
+
+    /// True unless a request has made it ask for passes or addresses.
+    pub(crate) fn is_quiet(&self) -> bool {
+        !self.passes.is_required() && !self.lacks_address && self.events.is_empty()
     }
 
     /// True when requests go out at once.
@@ -444,8 +481,8 @@ impl Servers {
         if !self.is_on(number, host) {
             return (is_avoided, tier, true, self.load(number) + 2);
         }
-        let oldest = server.window.iter().flatten().next().map(|sent| Asked(sent.at, sent.delivered));
-        let is_behind = !server.waiting.is_empty() || !server.reads.is_prompt(now, oldest);
+        let is_behind =
+            server.is_silent || !server.waiting.is_empty() || !server.reads.is_prompt(now, &self.remote_reads);
         (is_avoided, tier, is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
     }
 
@@ -554,15 +591,26 @@ impl Servers {
         packet.timings.enter();
         let owner = Some(owner);
         let queued = (now, self.load(number) as u32 + 1);
+        let server = &mut self.servers[number as usize];
+        let sent = Sent { packet, owner, at: now, delivered: 0, end: 0, ticket: None, queued, looks: 0 };
+        match server.state {
+            State::Up { link } if server.waiting.is_empty() && server.has_room() && !self.passes.is_required() => {
+                server.transmit(io, link, sent);
+            }
+            _ => self.enqueue(io, number, sent),
+        }
+        self.arm(io, number);
+    }
+
+    fn enqueue(&mut self, io: &mut Io<'_>, number: u32, sent: Sent) {
         let server = self.at(number);
-        server.waiting.push_back(Sent { packet, owner, at: now, delivered: 0, end: 0, ticket: None, queued, looks: 0 });
+        server.waiting.push_back(sent);
         match server.state {
             State::Up { .. } => self.fill(io, number),
             State::Idle => self.connect(io, number),
             State::Waiting { .. } if server.is_first_write_since_stop() => self.connect(io, number),
             _ => {}
         }
-        self.arm(io, number);
     }
 
     /// Sends a control request, as opposed to a read, write or flush.
@@ -573,20 +621,10 @@ impl Servers {
     fn fill(&mut self, io: &mut Io<'_>, number: u32) {
         let server = &mut self.servers[number as usize];
         let State::Up { link } = server.state else { return };
-        while server.in_flight < LINK_WINDOW && server.window.len() < SPAN_MAX && server.bytes.is_open() {
-            let Some(mut sent) = self.passes.next(io, server, link) else { break };
-            let Packet { ref prefix, reply_size, .. } = *sent.packet;
-            let payload_size = sent.packet.payload_size();
-            server.sent_bytes += (FRAME_HEADER_SIZE + prefix.len() + payload_size) as u64;
-            let size = if planted!("window_counts_requests") { 0 } else { payload_size + reply_size };
-            sent.at = io.now;
-            sent.delivered = server.reads.delivered;
-            sent.end = server.sent_bytes;
-            sent.ticket = Some(server.bytes.take(io.now, size));
-            let id = server.base + server.window.len() as u64;
-            transmit(io, link, id, &sent.packet);
-            server.window.push_back(Some(sent));
-            server.in_flight += 1;
+        while server.has_room()
+            && let Some(sent) = self.passes.next(io, server, link)
+        {
+            server.transmit(io, link, sent);
         }
         assert!(server.in_flight <= LINK_WINDOW, "{} requests are unanswered", server.in_flight);
         assert!(server.window.len() <= SPAN_MAX, "the unanswered requests span {}", server.window.len());
@@ -637,11 +675,15 @@ impl Servers {
         server.state = State::Connecting { link, since: io.now };
     }
 
+    #[inline]
     fn arm(&mut self, io: &mut Io<'_>, number: u32) {
-        let server = self.at(number);
-        if server.armed {
-            return;
+        if !self.at(number).armed {
+            self.start_timer(io, number);
         }
+    }
+
+    fn start_timer(&mut self, io: &mut Io<'_>, number: u32) {
+        let server = self.at(number);
         server.armed = true;
         let is_up = matches!(server.state, State::Up { .. }) && !server.is_down;
         let after = if is_up { Self::next_look(server, io.now) } else { TICK };
@@ -871,6 +913,7 @@ impl Servers {
                 return None;
             }
         };
+        let host = self.host;
         let server = self.at(number);
         let durable = match &answer {
             Answer::Data(reply, _) if reply.status == DataStatus::Ok => Some(reply.detail),
@@ -883,14 +926,15 @@ impl Servers {
         // Only a real answer resets the back-off: a server that answers nothing but `Hello` must still be reported.
         server.attempts = 0;
         server.silent_before_switch = None;
+        server.is_silent = false;
         server.stop_redial(io);
         if place == 0 {
             server.oldest_since = io.now;
         }
         server.written |= durable.is_some() && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
-        if matches!(sent.owner, Some(Owner { ask: Ask::Read { .. }, .. })) {
-            let bytes = if let Answer::Data(_, data) = &answer { data.len() } else { 0 };
-            server.reads.answered(io.now, Asked(sent.at, sent.delivered), bytes);
+        if let (Answer::Data(reply, data), true) = (&answer, sent.packet.reply_size > 0 && server.host == host) {
+            let time = reply.store_time.get().unwrap_or_else(|| io.now.saturating_since(sent.at));
+            server.reads.answered(io.now, sent.delivered, data.len(), time);
         }
         server.in_flight -= 1;
         server.trim();
@@ -976,14 +1020,4 @@ impl Servers {
             server.down_since = None;
         }
     }
-}
-
-fn transmit(io: &mut Io<'_>, link: LinkId, id: u64, packet: &Packet) {
-    io.out.net.push(NetEffect::Send {
-        link,
-        kind: packet.kind,
-        id,
-        prefix: Prefix::from(&packet.prefix[..]),
-        payload: packet.payload.clone(),
-    });
 }

@@ -80,7 +80,7 @@ impl Backend for Real {
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>) {
-        cairn_env_real::runtime::spawn_boxed(task);
+        cairn_env_real::event_loop::spawn(task);
     }
 
     fn random_marker(&self) -> Marker {

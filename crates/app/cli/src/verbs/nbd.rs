@@ -110,6 +110,7 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
     let threads = threads.at_most(volumes.len());
+    cairn_env_real::event_loop::enable();
     threads.run(&config, async |client, threads| {
         let local = Local { cluster: cairn_export::attach(&client), client };
         if *insecure_listen && !addrs.is_empty() && !requires_certificates(verb) {

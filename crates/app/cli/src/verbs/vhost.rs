@@ -122,6 +122,7 @@ fn serve(
     let sharing = if args.migratable { Sharing::FollowsGuest } else { Sharing::Exclusive };
     let access = SocketAccess { mode: args.unix_mode, group: args.unix_group };
     let settings = settings(context, config.clone(), args.read_only, sharing, access)?;
+    cairn_env_real::event_loop::enable();
     block_on_config(config, async |client| {
         let signal = catch_stop_signal()?;
         let stop = async {

@@ -1,11 +1,12 @@
-//! Moves links within one host to rings in shared memory, and tells the poller of their traffic.
+//! Moves links within one host to rings in shared memory, where large payloads can be lent.
 
-use super::Links;
+use super::{Link, Links};
 use crate::clock;
 use crate::reactor::State;
+use crate::shared_memory::loans::Loan;
 use crate::shared_memory::stream::{LocalStream, Negotiated, Quota, RING_LINKS_MAX};
 use crate::socket::{self, ReadHalf, WriteHalf};
-use cairn_wire::frame::FrameKind;
+use cairn_wire::frame::{Frame, FrameKind};
 use cairn_wire::{LinkError, LinkId, Process};
 use std::cell::Cell;
 use std::io;
@@ -40,25 +41,38 @@ impl Links {
         sockets.filter(|socket| matches!(socket, WriteHalf::Local(stream) if stream.reads_ring())).count()
     }
 
-    /// Counts a frame that was queued or received.
-    pub(super) fn count_frame(&mut self, link: LinkId, kind: FrameKind) {
-        match self.table.get(&link).and_then(|entry| entry.socket.as_deref()) {
-            Some(WriteHalf::Local(stream)) => self.poller.note_frame(kind, Some(stream)),
-            Some(_) => self.poller.note_frame(kind, None),
-            None => {}
+    /// Room for a payload in memory that the peer of this link maps.
+    pub(crate) fn take_loan(&self, link: LinkId, len: usize) -> Option<Loan> {
+        self.table.get(&link)?.local_stream()?.take_loan(len)
+    }
+}
+
+impl Link {
+    fn local_stream(&self) -> Option<&LocalStream> {
+        match self.socket.as_deref()? {
+            WriteHalf::Local(stream) => Some(stream),
+            _ => None,
         }
     }
 }
 
 /// Offers rings on a link that this side has opened, if it is time for that. The caller writes the link.
-pub(super) fn offer_rings<P: Process>(state: &mut State<P>, link: LinkId) {
-    if !link.is_accepted()
-        && let Some(entry) = state.links.table.get_mut(&link)
-        && let Some(WriteHalf::Local(stream)) = entry.socket.as_deref()
-        && let Err(error) = stream.offer_if_due(&mut entry.output)
-    {
-        log_fallback(state, &error);
+pub(super) fn offer_rings(link: LinkId, entry: &mut Link) -> io::Result<()> {
+    match entry.socket.as_deref() {
+        Some(WriteHalf::Local(stream)) if !link.is_accepted() => stream.offer_if_due(&mut entry.output),
+        _ => Ok(()),
     }
+}
+
+/// Gives a frame the payload that the peer has lent right before it, if any.
+#[inline]
+pub(super) fn attach_loan(entry: &Link, frame: &mut Frame) -> Result<(), LinkError> {
+    let Some(payload) = entry.local_stream().and_then(LocalStream::take_borrowed) else { return Ok(()) };
+    if frame.kind != FrameKind::DataReply || !frame.payload.is_empty() {
+        return Err("the peer lent a payload for a frame that takes none".into());
+    }
+    frame.payload = payload;
+    Ok(())
 }
 
 /// Takes a frame of the handshake's kind on a link that is up. Breaks when the peer's frames go on in its ring.
@@ -67,6 +81,10 @@ pub(super) fn negotiate<P: Process>(
     link: LinkId,
     prefix: &[u8],
 ) -> Result<ControlFlow<()>, LinkError> {
+    let lender = state.links.table.get(&link).filter(|entry| entry.may_lend).and_then(Link::local_stream);
+    if lender.is_some_and(|stream| stream.borrow(prefix)) {
+        return Ok(ControlFlow::Continue(()));
+    }
     let negotiated = state.links.table.get_mut(&link).and_then(|entry| {
         let Some(WriteHalf::Local(stream)) = entry.socket.as_deref() else { return None };
         if !std::mem::replace(&mut entry.is_dirty, true) {
@@ -83,7 +101,7 @@ pub(super) fn negotiate<P: Process>(
     Ok(ControlFlow::Continue(()))
 }
 
-fn log_fallback<P: Process>(state: &mut State<P>, error: &io::Error) {
+pub(super) fn log_fallback<P: Process>(state: &mut State<P>, error: &io::Error) {
     if state.limiter.allows(clock::monotonic()) {
         state.log(&format!("a link on this host uses its socket instead of shared memory: {error}"));
     }

@@ -16,7 +16,7 @@ pub(super) use outbox::Offloaded;
 use super::{Links, READ_BUDGET, step_frame};
 use crate::cutter::Cutter;
 use crate::reactor::Inner;
-use crate::socket::{ReadHalf, TcpHalves, WriteHalf};
+use crate::socket::{ReadHalf, TcpHalves};
 use crate::{clock, sys};
 use cairn_types::{Duration, NodeId};
 use cairn_wire::frame::FrameKind;
@@ -66,30 +66,26 @@ pub(super) struct Traffic {
     wants_thread: bool,
 }
 
-impl Links {
-    /// Counts a frame that was queued or received.
-    pub(super) fn count_load(&mut self, link: LinkId, kind: FrameKind) {
-        let Some(offload) = &mut self.offload else { return };
-        let Some(entry) = self.table.get_mut(&link) else { return };
-        if !matches!(entry.socket.as_deref(), Some(WriteHalf::Tcp(_) | WriteHalf::Tls(_))) {
-            return;
-        }
-        let traffic = &mut entry.traffic;
+impl Offload {
+    /// Counts a frame that was queued or received on a TCP link.
+    pub(super) fn count_load(&mut self, traffic: &mut Traffic, kind: FrameKind) {
         if kind == FrameKind::Data {
             traffic.in_flight += 1;
-            offload.in_flight += 1;
+            self.in_flight += 1;
         } else if kind == FrameKind::DataReply && traffic.in_flight > 0 {
-            if offload.in_flight >= offload.depth_min {
-                offload.loaded.notify_one();
+            if self.in_flight >= self.depth_min {
+                self.loaded.notify_one();
             }
-            offload.window.replies += 1;
-            offload.window.depth_sum += offload.in_flight;
+            self.window.replies += 1;
+            self.window.depth_sum += self.in_flight;
             traffic.is_busy = true;
             traffic.in_flight -= 1;
-            offload.in_flight -= 1;
+            self.in_flight -= 1;
         }
     }
+}
 
+impl Links {
     pub(super) fn wants_thread(&self, link: LinkId) -> bool {
         self.offload.is_some() && self.table.get(&link).is_some_and(|entry| entry.traffic.wants_thread)
     }
@@ -116,7 +112,7 @@ impl Links {
         entry.traffic.wants_thread = false;
         let (Some(thread), Some(write)) = (offload.threads.next(), &entry.socket) else { return Err(read) };
         let halves = TcpHalves::leave_runtime(read, write)?;
-        entry.writer.take().inspect(tokio::task::AbortHandle::abort);
+        entry.writer.take().inspect(futures::future::AbortHandle::abort);
         let offloaded = entry.offloaded.insert(Offloaded::new(std::mem::take(&mut entry.output)));
         Ok(thread.drive(halves, std::mem::take(cutter), offloaded.outbox()))
     }
@@ -189,7 +185,7 @@ impl<P: Process + 'static> Inner<P> {
             self.step_batch(link, batch)?;
             if size >= READ_BUDGET {
                 size = 0;
-                tokio::task::yield_now().await;
+                crate::event_loop::yield_now().await;
             }
         }
         let halves;

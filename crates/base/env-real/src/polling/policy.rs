@@ -8,6 +8,12 @@ use cairn_types::{Duration, Instant};
 const IN_FLIGHT_MAX: Duration = Duration::from_micros(250);
 /// The longest polling for the next request, which may never come.
 const ANSWERED_MAX: Duration = Duration::from_micros(120);
+/// A wait without polling includes the wake-ups of this thread and of its peers, so the two limits grow by these
+/// numbers of them. Otherwise a host with slow wake-ups would never begin to poll.
+const WAKE_UPS_IN_FLIGHT: u32 = 4;
+const WAKE_UPS_ANSWERED: u32 = 2;
+/// A thread that runs later than this has waited for a core.
+const WAKE_UP_MAX: Duration = Duration::from_micros(200);
 /// Added to each window, so that the shortest waits may vary too.
 const MARGIN: Duration = Duration::from_micros(10);
 /// A spare core is taken for granted for this long.
@@ -46,6 +52,14 @@ impl History {
         let paused_until = Instant(0);
         let check_load_at = Instant(0);
         Self { window_max, typical: 2 * window_max, debt: 0, next_pause: PAUSE_MIN, paused_until, check_load_at }
+    }
+
+    fn set_limit(&mut self, window_max: Duration) {
+        // Long waits are recorded as twice the limit, and must not look short under a higher one.
+        if self.typical > self.window_max * 3 / 2 {
+            self.typical = 2 * window_max;
+        }
+        self.window_max = window_max;
     }
 
     fn window(&mut self, now: Instant, has_spare_core: impl FnOnce() -> bool) -> Option<Duration> {
@@ -95,11 +109,13 @@ pub(crate) struct Policy {
     histories: [History; 2],
     /// The present wait: its phase, its begin, and how long it is polled for.
     wait: Option<(Phase, Instant, Option<Duration>)>,
+    /// A moving average of the time that a wake-up takes.
+    wake_up: Duration,
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { histories: [IN_FLIGHT_MAX, ANSWERED_MAX].map(History::new), wait: None }
+        Self { histories: [IN_FLIGHT_MAX, ANSWERED_MAX].map(History::new), wait: None, wake_up: Duration::ZERO }
     }
 }
 
@@ -114,6 +130,12 @@ impl Policy {
         let window = self.histories[phase as usize].window(now, has_spare_core);
         self.wait = Some((phase, now, window));
         window
+    }
+
+    pub(super) fn note_wake_up(&mut self, took: Duration) {
+        self.wake_up = (7 * self.wake_up + took.min(WAKE_UP_MAX)) / 8;
+        self.histories[Phase::InFlight as usize].set_limit(IN_FLIGHT_MAX + WAKE_UPS_IN_FLIGHT * self.wake_up);
+        self.histories[Phase::Answered as usize].set_limit(ANSWERED_MAX + WAKE_UPS_ANSWERED * self.wake_up);
     }
 
     /// The thread has offered its core, and got it back after `away`. Sleeping would have let it in sooner.
@@ -166,6 +188,16 @@ mod tests {
         assert!(windows[5..].iter().all(Option::is_some));
         assert_eq!(run.play(Phase::Answered, 100, |_| 10)[99], Some(30));
         assert_eq!(run.play(Phase::InFlight, 100, |_| 200)[99], Some(250));
+    }
+
+    #[test]
+    fn a_host_with_slow_wake_ups_begins_to_poll_although_its_waits_include_them() {
+        let waited_us = |is_polled| if is_polled { 60 } else { 300 };
+        let mut run = Run::default();
+        assert_eq!(run.play(Phase::InFlight, 100, waited_us)[99], None);
+        (0..20).for_each(|_| run.policy.note_wake_up(Duration::from_micros(60)));
+        assert_eq!(run.play(Phase::InFlight, 100, waited_us)[99], Some(130));
+        assert_eq!(run.play(Phase::Answered, 100, |_| 1000), [None; 100]);
     }
 
     #[test]

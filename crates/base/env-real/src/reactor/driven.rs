@@ -1,7 +1,6 @@
 //! A reactor whose links, timer and turns the simulator provides.
 
 use super::{Inner, Stopped};
-use crate::link::Closing;
 use crate::simulated::Driven;
 use cairn_wire::{Effects, Event, Now, Process};
 use std::rc::Rc;
@@ -20,7 +19,7 @@ impl<P: Process + 'static> Process for Adapter<P> {
             return;
         }
         let Effects { net, wake_at, log, fatal, .. } = std::mem::take(&mut state.effects);
-        state.closing = Closing::default();
+        state.closing.clear();
         out.net.extend(net);
         out.log.extend(log);
         wake_at.into_iter().for_each(|at| out.wake_at(at));

@@ -15,19 +15,19 @@ const DISK: DiskIndex = DiskIndex(0);
 fn disk_over(file: File, options: DiskOptions) -> Disk {
     let path = "test".into();
     let filler = Filler::new(RangeSet::default(), 0);
-    Disk { file, path, size: 1 << 30, options, filler, warning: None, is_in_memory: false }
+    Disk { file, path, size: 1 << 30, options, filler, warning: None }
 }
 
 /// Every request goes to the engine, also where the temporary directory is in memory.
 fn ring_over(disk: Disk) -> Ring {
     let mut ring = Ring::new().unwrap();
-    ring.add_disk(Disk { is_in_memory: false, ..disk }).unwrap();
+    ring.add_disk(disk).unwrap();
     ring
 }
 
 fn pool_over(disk: Disk) -> Ring {
     let mut ring = Ring::with_engine(Engine::Pool(pool::Pool::new().unwrap()), Vec::new());
-    ring.add_disk(Disk { is_in_memory: false, ..disk }).unwrap();
+    ring.add_disk(disk).unwrap();
     ring
 }
 
@@ -387,40 +387,4 @@ fn disks_are_opened_once_and_created_whole() {
     assert!(matches!(Disk::open_file("/dev/null", DiskOptions::default()), Err(crate::OpenDiskError::Kind { .. })));
     let names: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(names, ["disk"], "nothing unfinished is left behind");
-}
-
-#[test]
-fn small_requests_to_a_file_in_memory_need_no_worker() {
-    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    let options = DiskOptions { create_size: Some(4 << 20), ..DiskOptions::default() };
-    let path = dir.path().join("disk");
-    let mut ring = Ring::new().unwrap();
-    ring.add_disk(Disk::open_file(&path, options.clone()).unwrap()).unwrap();
-    ring.ask(1, DiskOp::Write { offset: 4096, bufs: vec![block(1, 4096), block(2, 4096)] });
-    ring.ask(2, DiskOp::Flush);
-    ring.ask(3, DiskOp::Read { offset: 8192, len: 4096 });
-    ring.submit(Instant(0)).unwrap();
-    assert!(ring.has_work() && !ring.engine.has_work());
-    let results: Vec<Vec<u8>> = ring.collect().into_iter().map(|done| done.result.unwrap().to_vec()).collect();
-    assert_eq!(results, [vec![], vec![], vec![2; 4096]]);
-    assert!(ring.idle() && !ring.has_work());
-
-    ring.ask(4, DiskOp::Read { offset: 0, len: 1 << 20 });
-    ring.submit(Instant(0)).unwrap();
-    assert!(ring.executed.is_empty(), "a large one leaves the thread free");
-    assert_eq!(ring.finish(1)[0].result.as_ref().unwrap()[4096], 1);
-
-    ring.ask(5, DiskOp::Flush);
-    ring.submit(Instant(0)).unwrap();
-    drop(ring);
-    Disk::open_file(&path, options).expect("a completion that nobody took keeps no lock");
-}
-
-#[test]
-fn what_can_hang_is_not_in_memory_wherever_its_name_is() {
-    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    assert!(crate::sys::is_in_memory(&File::create(dir.path().join("file")).unwrap()));
-    assert!(!crate::sys::is_in_memory(&pipe(&dir.path().join("pipe"))));
-    assert!(!crate::sys::is_in_memory(&File::open("/dev/null").unwrap()));
-    assert!(!crate::sys::is_in_memory(&File::open("/proc/self/status").unwrap()));
 }

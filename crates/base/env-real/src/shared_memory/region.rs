@@ -1,13 +1,15 @@
-//! The memory of one side: a sealed memfd with four words and the ring that this side writes.
+//! The memory of one side: a sealed memfd with its words, the ring that this side writes, and what it can lend.
 //!
 //! A mapped file raises SIGBUS where it has been truncated, or has a hole for which no page can be had. The seals
-//! forbid both truncating and punching holes, and every page is allocated before it is mapped.
+//! forbid both truncating and punching holes, and every page is allocated before it is used.
 #![allow(unsafe_code, reason = "memory that another process maps too is reached through raw pointers")]
 
 use crate::sys;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 /// Bytes in one ring.
@@ -15,8 +17,14 @@ pub const CAPACITY: usize = 512 << 10;
 const _: () = assert!(CAPACITY.is_power_of_two(), "an index keeps its place when it wraps around");
 /// The words come first, in a page of their own.
 const RING_AT: usize = 4096;
+const LOANS_AT: usize = RING_AT + CAPACITY;
+/// A loan takes whole units.
+pub(super) const UNIT_SIZE: usize = 64 << 10;
+pub(super) const UNIT_COUNT: usize = 128;
+/// A word for each of the peer's units.
+const RETURNS_AT: usize = 512;
 /// No multiple of a huge page, so a file of hugetlbfs never has this size.
-const SIZE: usize = RING_AT + CAPACITY;
+const SIZE: usize = LOANS_AT + UNIT_COUNT * UNIT_SIZE;
 /// With `F_SEAL_FUTURE_WRITE`, only the mapping that its creator has made can change the file.
 const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_FUTURE_WRITE | libc::F_SEAL_SEAL;
 
@@ -34,10 +42,10 @@ pub enum Word {
 }
 
 /// The region that this side writes.
-pub struct OwnRegion(Mapping);
+pub struct OwnRegion(pub(super) Arc<Mapping>);
 
 /// The region that the peer writes.
-pub struct PeerRegion(Mapping);
+pub struct PeerRegion(pub(super) Arc<Mapping>);
 
 impl OwnRegion {
     /// A region of zeros, and the descriptor for the peer.
@@ -46,18 +54,20 @@ impl OwnRegion {
     /// When the kernel refuses the file, its memory or the mapping.
     pub fn create() -> io::Result<(Self, OwnedFd)> {
         let file = create_memfd().map_err(failed("memfd_create"))?;
+        check_size_limit()?;
+        file.set_len(SIZE as u64).map_err(failed("size the memfd"))?;
         allocate(&file)?;
         let mapping = Mapping::new(&file, libc::PROT_READ | libc::PROT_WRITE)?;
         // SAFETY: no pointers are passed.
         if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, SEALS) } < 0 {
             return Err(failed("seal the memfd")(io::Error::last_os_error()));
         }
-        Ok((Self(mapping), file.into()))
+        Ok((Self(Arc::new(mapping)), file.into()))
     }
 
     /// Sets a word. A peer that sees the value also sees all that was copied before.
     pub fn store(&mut self, word: Word, value: u32) {
-        self.0.word(word).store(value, Ordering::Release);
+        self.0.store(word as usize, value);
     }
 
     /// Copies at most [`CAPACITY`] bytes to the ring, from the place of `index` on.
@@ -86,15 +96,13 @@ impl PeerRegion {
         if size != SIZE as u64 {
             return Err(io::Error::other(format!("the peer's memory has {size} bytes instead of {SIZE}")));
         }
+        check_size_limit()?;
         allocate(&file)?;
-        Mapping::new(&file, libc::PROT_READ).map(Self)
+        Mapping::new(&file, libc::PROT_READ).map(Arc::new).map(Self)
     }
 
     pub(super) fn load(&self, word: Word) -> u32 {
-        // Only a relaxed load is defined on read-only memory.
-        let value = self.0.word(word).load(Ordering::Relaxed);
-        fence(Ordering::Acquire);
-        value
+        self.0.load(word as usize)
     }
 
     pub(super) fn copy_out(&self, index: u32, out: &mut [u8]) {
@@ -116,14 +124,16 @@ fn place(index: u32, len: usize) -> (usize, usize) {
 }
 
 /// The start of [`SIZE`] mapped bytes.
-struct Mapping(*mut u8);
+pub(super) struct Mapping(*mut u8);
 
 // SAFETY: a mapping belongs to the process, and this is its only owner.
 unsafe impl Send for Mapping {}
+// SAFETY: the words are atomic, only the one `OwnRegion` writes the ring, and each unit has one loan at a time.
+unsafe impl Sync for Mapping {}
 
 impl Mapping {
     fn new(file: &File, protection: libc::c_int) -> io::Result<Self> {
-        let flags = libc::MAP_SHARED | libc::MAP_POPULATE;
+        let flags = libc::MAP_SHARED;
         // SAFETY: the kernel chooses the address, so no memory in use is replaced.
         let start = unsafe { libc::mmap(std::ptr::null_mut(), SIZE, protection, flags, file.as_raw_fd(), 0) };
         if start == libc::MAP_FAILED {
@@ -132,9 +142,46 @@ impl Mapping {
         Ok(Self(start.cast()))
     }
 
-    fn word(&self, word: Word) -> &AtomicU32 {
+    fn word(&self, at: usize) -> &AtomicU32 {
+        assert!(at < RING_AT && at.is_multiple_of(4), "no word is at {at}");
         // SAFETY: the word is aligned, lies within the mapping, and is only accessed atomically by this process.
-        unsafe { &*self.0.add(word as usize).cast::<AtomicU32>() }
+        unsafe { &*self.0.add(at).cast::<AtomicU32>() }
+    }
+
+    fn store(&self, at: usize, value: u32) {
+        self.word(at).store(value, Ordering::Release);
+    }
+
+    fn load(&self, at: usize) -> u32 {
+        // Only a relaxed load is defined on read-only memory.
+        let value = self.word(at).load(Ordering::Relaxed);
+        fence(Ordering::Acquire);
+        value
+    }
+
+    /// In its own region, a side gives back the peer's loan with this number, which begins at `unit`.
+    pub(super) fn store_return(&self, unit: usize, number: u32) {
+        self.store(RETURNS_AT + 4 * unit, number);
+    }
+
+    pub(super) fn load_return(&self, unit: usize) -> u32 {
+        self.load(RETURNS_AT + 4 * unit)
+    }
+
+    /// The address of `len` bytes from the beginning of `unit` on, which lie within the mapping.
+    pub(super) fn unit_start(&self, unit: usize, len: usize) -> *mut u8 {
+        assert!(unit < UNIT_COUNT && len <= (UNIT_COUNT - unit) * UNIT_SIZE, "{len} bytes at unit {unit}");
+        self.0.wrapping_add(LOANS_AT + unit * UNIT_SIZE)
+    }
+
+    /// Allocates and maps the pages of units of its own region. It fails before Linux 5.14.
+    pub(super) fn populate(&self, units: Range<usize>) -> io::Result<()> {
+        let len = units.len() * UNIT_SIZE;
+        // SAFETY: the range lies within the mapping, and the call changes no byte.
+        match unsafe { libc::madvise(self.unit_start(units.start, len).cast(), len, libc::MADV_POPULATE_WRITE) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
     }
 }
 
@@ -159,7 +206,7 @@ fn create_memfd() -> io::Result<File> {
     create(libc::MFD_NOEXEC_SEAL).or_else(|_| create(0))
 }
 
-fn allocate(file: &File) -> io::Result<()> {
+fn check_size_limit() -> io::Result<()> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is a valid structure for the kernel to fill.
     let is_known = unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) } == 0;
@@ -167,7 +214,12 @@ fn allocate(file: &File) -> io::Result<()> {
     if is_known && limit.rlim_cur < SIZE as libc::rlim_t {
         return Err(io::Error::other(format!("the file size limit (ulimit -f) is below {SIZE} bytes")));
     }
-    sys::allocate(file, SIZE as u64).map_err(failed("allocate the memfd"))
+    Ok(())
+}
+
+/// Allocates the words and the ring.
+fn allocate(file: &File) -> io::Result<()> {
+    sys::allocate(file, LOANS_AT as u64).map_err(failed("allocate the memfd"))
 }
 
 fn failed(what: &'static str) -> impl FnOnce(io::Error) -> io::Error {

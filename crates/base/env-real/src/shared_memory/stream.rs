@@ -4,9 +4,11 @@
 //! frame, so no byte overtakes another. From then on the socket carries only doorbells, and its end tells that the
 //! peer is gone.
 
+use super::loans::{Loan, Loans, Place};
 use super::{OwnRegion, PeerRegion, Rings, Wait, passing};
+use crate::event_loop::{self, Watch};
 use crate::socket;
-use cairn_env::Output;
+use cairn_env::{Buf, Output};
 use cairn_wire::frame::{FrameKind, write_frame};
 use std::cell::{Cell, RefCell, RefMut};
 use std::future::poll_fn;
@@ -17,17 +19,17 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::ReadBuf;
-use tokio::io::unix::AsyncFd;
 
 /// Most links of one reactor that have rings.
 pub const RING_LINKS_MAX: usize = 128;
 /// The side that connected offers rings with this data request. A short command never gets that far.
 pub const OFFER_AT_REQUEST: u64 = 32;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const OFFER: u8 = 1;
 const DECLINE: u8 = 2;
 const SWITCH: u8 = 3;
+const LOAN: u8 = 4;
 
 static RING_LINKS: AtomicU64 = AtomicU64::new(0);
 
@@ -62,6 +64,7 @@ enum Stage {
     Offered(OwnRegion, Permit),
     Mapped {
         rings: Rings,
+        loans: Loans,
         _permit: Permit,
     },
     /// The link stays on its socket.
@@ -81,7 +84,7 @@ pub enum Negotiated {
 
 /// Both directions of a link. One task reads, and one at a time waits to write.
 pub struct LocalStream {
-    socket: Rc<AsyncFd<UnixStream>>,
+    socket: Rc<Watch<UnixStream>>,
     /// None in a process that is not to use rings.
     quota: Option<Quota>,
     stage: RefCell<Stage>,
@@ -97,6 +100,8 @@ pub struct LocalStream {
     writer: RefCell<Option<Waker>>,
     /// Data requests, in either direction.
     requests: Cell<u64>,
+    /// The payload of the next frame, which the peer has lent.
+    borrowed: Cell<Option<Buf>>,
 }
 
 fn put(output: &mut Output, step: u8) {
@@ -104,7 +109,7 @@ fn put(output: &mut Output, step: u8) {
 }
 
 impl LocalStream {
-    pub fn new(socket: Rc<AsyncFd<UnixStream>>, quota: Option<Quota>) -> Self {
+    pub fn new(socket: Rc<Watch<UnixStream>>, quota: Option<Quota>) -> Self {
         Self {
             socket,
             quota,
@@ -118,6 +123,7 @@ impl LocalStream {
             reader: Cell::new(None),
             writer: RefCell::new(None),
             requests: Cell::new(0),
+            borrowed: Cell::new(None),
         }
     }
 
@@ -180,7 +186,7 @@ impl LocalStream {
             Stage::Offered(own, permit) => (permit, map().inspect(|_| self.switch(output))?, own),
             _ => (Permit::take(quota)?, map()?, self.offer(output)?),
         };
-        Ok(Stage::Mapped { rings: Rings::new(own, peer), _permit: permit })
+        Ok(Stage::Mapped { loans: Loans::new(&own, &peer), rings: Rings::new(own, peer), _permit: permit })
     }
 
     fn offer(&self, output: &mut Output) -> io::Result<OwnRegion> {
@@ -193,6 +199,45 @@ impl LocalStream {
     fn switch(&self, output: &mut Output) {
         put(output, SWITCH);
         self.socket_bytes_left.set(Some(output.len()));
+    }
+}
+
+/// Payloads by reference.
+impl LocalStream {
+    /// Room for a payload of `len` bytes, in memory that the peer maps.
+    pub fn take_loan(&self, len: usize) -> Option<Loan> {
+        self.loans().filter(|_| self.reads_ring.get())?.take(len)
+    }
+
+    /// If `payload` is in a loan of this link, queues its place. The caller then sends its frame without it.
+    pub fn lend(&self, payload: &Buf, output: &mut Output) -> bool {
+        let Some(Place { unit, len, number }) = self.loans().and_then(|mut loans| loans.lend(payload)) else {
+            return false;
+        };
+        let prefix = [[LOAN, VERSION, unit, 0], len.to_le_bytes(), number.to_le_bytes()];
+        output.gather(|bytes| write_frame(bytes, FrameKind::Auth, 0, prefix.as_flattened()));
+        true
+    }
+
+    /// Takes the prefix of a frame that names a loan. False for any other, and for a loan that cannot be used.
+    pub fn borrow(&self, prefix: &[u8]) -> bool {
+        let (&[[LOAN, VERSION, unit, 0], len, number], []) = prefix.as_chunks() else { return false };
+        let place = Place { unit, len: u32::from_le_bytes(len), number: u32::from_le_bytes(number) };
+        let payload = self.loans().filter(|_| self.reads_ring.get()).and_then(|loans| loans.borrow(place));
+        payload.is_some() && self.borrowed.replace(payload).is_none()
+    }
+
+    /// The payload that the peer has lent for this frame.
+    pub fn take_borrowed(&self) -> Option<Buf> {
+        self.borrowed.take()
+    }
+
+    fn loans(&self) -> Option<RefMut<'_, Loans>> {
+        let loans = RefMut::filter_map(self.stage.borrow_mut(), |stage| match stage {
+            Stage::Mapped { loans, .. } => Some(loans),
+            _ => None,
+        });
+        loans.ok()
     }
 }
 
@@ -222,7 +267,7 @@ impl LocalStream {
         }
         if self.rings().is_ready(Wait::Room) || !self.rings().ask_for_doorbell(Wait::Room) {
             // A peer that always makes a little room must not keep this thread from its other tasks.
-            tokio::task::yield_now().await;
+            event_loop::yield_now().await;
             return Ok(());
         }
         let mut has_waited = false;
@@ -272,18 +317,18 @@ impl LocalStream {
 
     fn poll_socket(&self, cx: &mut Context<'_>, out: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
-            let mut guard = ready!(self.socket.poll_read_ready(cx))?;
+            let readiness = ready!(self.socket.poll_ready(cx))?;
             match passing::receive(self.socket.get_ref(), out) {
                 Ok(passing::Received { count, fd, was_cut_short }) => {
                     if 0 < count && count < out.len() && !was_cut_short {
-                        guard.clear_ready();
+                        readiness.clear();
                     }
                     if fd.is_some() {
                         self.fd_received.set(fd);
                     }
                     return Poll::Ready(Ok(count));
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => guard.clear_ready(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => readiness.clear(),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -305,8 +350,6 @@ impl LocalStream {
         let rings = &mut *self.rings();
         loop {
             if rings.is_ready(Wait::Data) {
-                // A peer that always has a few more bytes must not keep this thread from its other tasks.
-                ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
                 let count = rings.read(out).map_err(io::Error::other)?;
                 self.ring_doorbell(rings, Wait::Room)?;
                 // Doorbells are not read for as long as data keeps coming.
@@ -328,19 +371,19 @@ impl LocalStream {
     }
 
     fn poll_doorbells(&self, cx: &mut Context<'_>, rings: &mut Rings) -> Poll<io::Result<()>> {
-        let mut guard = ready!(self.socket.poll_read_ready(cx))?;
+        let readiness = ready!(self.socket.poll_ready(cx))?;
         let mut doorbells = [0; 64];
         match (&mut self.socket.get_ref()).read(&mut doorbells) {
             Ok(0) => self.has_socket_ended.set(true),
             Ok(count) => {
                 if count < doorbells.len() {
-                    guard.clear_ready();
+                    readiness.clear();
                 }
                 rings.count_doorbells(count).map_err(io::Error::other)?;
                 self.wake_writer();
             }
             Err(error) => match error.kind() {
-                ErrorKind::WouldBlock => guard.clear_ready(),
+                ErrorKind::WouldBlock => readiness.clear(),
                 ErrorKind::Interrupted => {}
                 // The peer has left with doorbells unread.
                 ErrorKind::ConnectionReset => self.has_socket_ended.set(true),

@@ -4,8 +4,9 @@
 //! believes no further acknowledgement. So once both ends have paused, each byte is either in that copy or can be
 //! read from the old socket.
 
+use crate::event_loop::Watch;
 use crate::sys::tcp::{self, TcpInfo};
-use crate::{clock, socket, sys};
+use crate::{clock, socket};
 use cairn_types::{Duration, Instant};
 use cairn_wire::flow::Transfer;
 use std::collections::VecDeque;
@@ -14,8 +15,7 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{Interest, ReadBuf};
+use tokio::io::ReadBuf;
 use tokio::sync::Notify;
 
 /// The kernel is asked for its acknowledgements whenever so much more was written.
@@ -92,7 +92,7 @@ impl Stream {
     /// `watch` is the reader's registration with its runtime.
     pub fn poll_read(
         &self,
-        watch: &mut Option<AsyncFd<Arc<TcpStream>>>,
+        watch: &mut Option<Watch<Arc<TcpStream>>>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -109,7 +109,7 @@ impl Stream {
         watch.take_if(|watch| !Arc::ptr_eq(watch.get_ref(), &state.socket));
         let watch = match watch {
             Some(watch) => watch,
-            none => none.insert(sys::watch_tcp(Arc::clone(&state.socket), Interest::READABLE)?),
+            none => none.insert(Watch::readable(Arc::clone(&state.socket))?),
         };
         let filled_before = buffer.filled().len();
         let outcome = std::task::ready!(socket::poll_watched(watch, &*state.socket, cx, buffer));

@@ -16,9 +16,9 @@ use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::time::Duration;
 
 /// The bytes that `docs/formats/rings.md` specifies.
-const OFFER: [u8; 2] = [1, 1];
-const DECLINE: [u8; 2] = [2, 1];
-const SWITCH: [u8; 2] = [3, 1];
+const OFFER: [u8; 2] = [1, 2];
+const DECLINE: [u8; 2] = [2, 2];
+const SWITCH: [u8; 2] = [3, 2];
 const OFFER_AT_REQUEST: usize = 32;
 const RING_LINKS_MAX: usize = 128;
 
@@ -375,7 +375,7 @@ fn a_server_declines_memory_that_it_cannot_use_and_serves_on_the_socket() {
         let server = server();
         let good = || Some(OwnRegion::create().unwrap().1);
         let unsealed = Some(tempfile::tempfile().unwrap().into());
-        for (offer, fd) in [(OFFER, None), (OFFER, unsealed), ([1, 2], good())] {
+        for (offer, fd) in [(OFFER, None), (OFFER, unsealed), ([1, 1], good()), ([1, 3], good())] {
             let mut local = Local::connect(&server).await;
             assert_eq!(local.ask(&offer, fd).await, DECLINE);
             local.assert_served_on_the_socket().await;

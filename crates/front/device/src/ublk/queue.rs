@@ -8,17 +8,17 @@ use super::{DEPTH, SECTOR_SIZE, read_write};
 use crate::failed;
 use cairn_env::BufMut;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockReply, BlockResult};
+use cairn_env_real::event_loop::{self, Watch};
+use futures::FutureExt;
 use io_uring::{IoUring, opcode, types};
 use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
 /// Size of `struct ublksrv_io_cmd`: queue, tag, result, and a buffer address that is not used.
@@ -91,7 +91,7 @@ fn data_offset(tag: u16) -> u64 {
 
 impl Queue {
     /// Fetches requests for all tags. The kernel ties the device to this thread.
-    #[expect(unsafe_code, reason = "tokio watches a descriptor that it does not own")]
+    #[expect(unsafe_code, reason = "the crate io-uring lends its descriptor only as a number")]
     pub fn start(index: u32, device: Rc<dyn BlockDevice>) -> io::Result<JoinHandle<io::Error>> {
         let path = format!("/dev/ublkc{index}");
         let file = File::options().read(true).write(true).open(&path).map_err(failed(&format!("open {path}")))?;
@@ -104,16 +104,14 @@ impl Queue {
             failures: Cell::new(0),
         });
         (0..DEPTH).for_each(|tag| queue.push(FETCH_REQ, tag, 0));
-        Ok(tokio::task::spawn_local(async move {
-            let descriptor = queue.ring.borrow().as_raw_fd();
-            // SAFETY: `queue` owns the ring, and is dropped after `ready`.
-            let ready = match unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) } {
-                Ok(ready) => ready,
-                Err(error) => return io::Error::from(error),
-            };
-            let mut arrived = Vec::new();
-            poll_fn(|cx| queue.turn(cx, &ready, &mut arrived).err().map_or(Poll::Pending, Poll::Ready)).await
-        }))
+        // SAFETY: `queue` owns the ring, which lives through this statement.
+        let ring = unsafe { BorrowedFd::borrow_raw(queue.ring.borrow().as_raw_fd()) }.try_clone_to_owned()?;
+        let ready = Watch::readable(ring)?;
+        let mut arrived = Vec::new();
+        let serve = poll_fn(move |cx| queue.turn(cx, &ready, &mut arrived).err().map_or(Poll::Pending, Poll::Ready));
+        let (serve, failure) = serve.remote_handle();
+        event_loop::spawn(Box::pin(serve));
+        Ok(tokio::task::spawn_local(failure))
     }
 
     #[expect(unsafe_code, reason = "an entry for io_uring")]
@@ -132,12 +130,12 @@ impl Queue {
     fn turn(
         self: &Rc<Self>,
         cx: &mut Context<'_>,
-        ready: &AsyncFd<RawFd>,
+        ready: &Watch<OwnedFd>,
         arrived: &mut Vec<(u16, i32)>,
     ) -> io::Result<()> {
         self.waker.borrow_mut().clone_from(cx.waker());
-        while let Poll::Ready(guard) = ready.poll_read_ready(cx) {
-            guard?.clear_ready();
+        while let Poll::Ready(readiness) = ready.poll_ready(cx) {
+            readiness?.clear();
         }
         {
             let mut ring = self.ring.borrow_mut();

@@ -17,7 +17,7 @@ use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Instant, Reserve, Se
 use cairn_wire::cs::CsError;
 use cairn_wire::data::{
     BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR,
-    FLAG_ZERO,
+    FLAG_TIMED, FLAG_ZERO, StoreTime,
 };
 use cairn_wire::{Effects, Now};
 
@@ -52,7 +52,7 @@ pub(super) struct WriteInFlight {
 /// A read at the store.
 #[derive(Debug)]
 pub(super) struct ReadInFlight {
-    caller: Caller,
+    pub caller: Caller,
     arrived: Instant,
     volume: VolumeId,
     chunk: ChunkId,
@@ -62,6 +62,8 @@ pub(super) struct ReadInFlight {
     pub repair: bool,
     /// The epoch of a reader without a lease.
     frozen: Option<Epoch>,
+    /// The reply is to give its time in the store.
+    is_timed: bool,
 }
 
 impl CsCore {
@@ -392,14 +394,14 @@ impl CsCore {
         } else {
             self.client_answered(now, read.arrived)
         }
-        self.answer_read(read, result, out);
+        self.answer_read(now, read, result, out);
         while self.traffic.has_room_for_repair(now, &self.rebuilds) {
             let Some(call) = self.traffic.next_repair_read() else { return };
             self.data_call(now, call, out);
         }
     }
 
-    fn answer_read(&mut self, read: ReadInFlight, result: Result<StoreReply, StoreError>, out: &mut Effects) {
+    fn answer_read(&mut self, now: Now, read: ReadInFlight, result: Result<StoreReply, StoreError>, out: &mut Effects) {
         let ReadInFlight { caller, volume, chunk, first_block, block_count, repair, frozen, .. } = read;
         if frozen.is_some_and(|epoch| self.volumes.validate_frozen_epoch(self.storage.store(), volume, epoch).is_err())
         {
@@ -411,6 +413,9 @@ impl CsCore {
                 self.note_intact(chunk, first_block, block_count);
                 let mut reply = self.volumes.reply_of(self.storage.store(), &self.flushes, volume, DataStatus::Ok, 0);
                 reply.block_count = block_count;
+                if read.is_timed {
+                    reply.store_time = StoreTime::between(read.arrived, now.mono);
+                }
                 if !data.labels.is_empty() && !planted!("cs_rebuilt_without_tail") {
                     reply.flags |= FLAG_LABELS;
                     reply.labels = data.labels;
@@ -554,7 +559,8 @@ fn submit_read(storage: &mut Storage, call: &DataCall, repair: bool) {
     }
     let frozen = (call.request.flags & FLAG_FROZEN != 0).then_some(call.request.epoch);
     let DataCall { caller, arrived, .. } = *call;
-    let read = ReadInFlight { caller, arrived, volume, chunk, first_block, block_count, repair, frozen };
+    let is_timed = call.request.flags & FLAG_TIMED != 0;
+    let read = ReadInFlight { caller, arrived, volume, chunk, first_block, block_count, repair, frozen, is_timed };
     let request = if repair {
         StoreRequest::ReadLabelled { chunk, first_block, block_count }
     } else {

@@ -10,10 +10,11 @@ use super::rebuild::storing::CopyInFlight;
 use super::traffic::Traffic;
 use crate::blocks::merge_runs;
 use crate::lineage::Lineage;
-use cairn_env::DiskDone;
+use cairn_env::{DiskDone, DiskOp, DiskRequest};
 use cairn_stdx::Slab;
 use cairn_store::{Store, StoreOutput, StoreRequest};
-use cairn_types::{ChunkId, Epoch, Instant, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, Epoch, Instant, Sequence, VolumeId};
+use cairn_wire::{LinkId, ReadForLink};
 
 /// What to do when the store answers a token.
 #[derive(Debug)]
@@ -63,6 +64,17 @@ pub(super) enum Pending {
     },
     /// A rebuild's read of blocks whose content no source knows.
     Own(OwnRead),
+}
+
+impl Pending {
+    /// True for a client's read, write or flush, whose end gives the background duties nothing urgent to do.
+    pub(super) fn is_for_client(&self) -> bool {
+        match self {
+            Self::Write(_) | Self::Flush { .. } => true,
+            Self::Read(read) => !read.repair,
+            _ => false,
+        }
+    }
 }
 
 pub(super) struct Storage {
@@ -115,6 +127,13 @@ impl Storage {
 
     pub(super) fn index_copy_done(&mut self, done: DiskDone) {
         self.store.index_copy_done(done, &mut self.output);
+    }
+
+    /// The link of the client whose whole read this request of the store is, if that read is large.
+    pub(super) fn link_of_whole_read(&self, request: &DiskRequest) -> Option<LinkId> {
+        let DiskOp::Read { len: len @ ReadForLink::SIZE_MIN.., .. } = request.op else { return None };
+        let Pending::Read(read) = self.pending.get(self.store.token_of_read(request.io)?)? else { return None };
+        (!read.repair && len as usize == read.block_count as usize * BLOCK_SIZE).then_some(read.caller.link)
     }
 
     pub(super) fn complete(&mut self, token: u64) -> Pending {

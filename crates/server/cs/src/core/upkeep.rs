@@ -85,6 +85,14 @@ impl Upkeep {
         Some(due.max(self.throttle.step_at()?))
     }
 
+    /// Each turn needs this, because a hard disk paces its answers.
+    pub(super) fn keep_order(&self, storage: &mut Storage, admission: &Admission, health: &Health, now: Instant) {
+        // Returns go on during rebuilds, or a disk would scatter when it is needed most.
+        let is_serving = admission.is_admitted() && !health.is_failed();
+        let compacts = self.config.is_some_and(|config| config.compaction_budget_bytes != Some(0));
+        storage.keep_order(now, compacts && is_serving);
+    }
+
     pub(super) fn turn(
         &mut self,
         storage: &mut Storage,
@@ -94,9 +102,7 @@ impl Upkeep {
         rebuilds: &Rebuilds,
         now: Instant,
     ) {
-        // Returns go on during rebuilds, or a disk would scatter when it is needed most.
-        let is_serving = admission.is_admitted() && !health.is_failed();
-        storage.keep_order(now, self.next_compaction().is_some() && is_serving);
+        self.keep_order(storage, admission, health, now);
         let is_due = self.wake_at(admission, health).is_some_and(|at| at <= now);
         let Some(config) = self.config.filter(|_| is_due) else { return };
         if self.discard_at.is_some_and(|at| self.next_compaction().is_none_or(|other| at <= other)) {

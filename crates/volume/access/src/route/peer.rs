@@ -5,6 +5,7 @@ use crate::attachment::completion;
 use crate::{Baseline, Site};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp};
+use cairn_env_real::event_loop::{self, Expected};
 use cairn_env_real::runtime::Tasks;
 use cairn_forward::message::Action;
 use cairn_forward::peer::{Ask, Control, Tell};
@@ -27,7 +28,7 @@ pub(crate) struct State {
     pub has_progressed: Cell<bool>,
     /// Notified on a lease recall and on a resize.
     pub news: Notify,
-    pending: RefCell<BTreeMap<u64, (Ask, BlockDone)>>,
+    pending: RefCell<BTreeMap<u64, (Ask, BlockDone, Expected)>>,
     last_id: Cell<u64>,
     is_lost: Cell<bool>,
     is_detached: Cell<bool>,
@@ -90,7 +91,7 @@ impl Remote {
                     hook();
                 }
             }
-            shared.pending.take().into_values().for_each(|(_, done)| done(Err(BlockError::Fenced)));
+            shared.pending.take().into_values().for_each(|(_, done, _)| done(Err(BlockError::Fenced)));
         });
         Self { state, outbox, tasks: task }
     }
@@ -100,7 +101,7 @@ impl Remote {
             return done(Err(BlockError::Fenced));
         }
         let id = self.state.last_id.replace(self.state.last_id.get() + 1);
-        self.state.pending.borrow_mut().insert(id, (ask, done));
+        self.state.pending.borrow_mut().insert(id, (ask, done, event_loop::expect_answer()));
         let _ = self.outbox.send(((id, ask), payload, ()));
     }
 
@@ -130,7 +131,7 @@ async fn read(mut reader: Reader, state: &State) -> Result<()> {
             }
             (Tell::Answer(id, outcome), data) => {
                 let asked = state.pending.borrow_mut().remove(&id);
-                if let Some((ask, done)) = asked {
+                if let Some((ask, done, _)) = asked {
                     done(outcome.into_result(ask, data));
                 }
                 continue;

@@ -63,7 +63,11 @@ impl ClientCore {
         if owner.volume == frozen::OWNER {
             self.with_frozen(now, out, |frozen, ctx| frozen.on_answer(ctx, owner, answer));
         } else {
-            self.with_volume(now, out, owner.volume, |volume, ctx| volume.on_answer(ctx, owner, answer));
+            let (mut ctx, volumes) = self.ctx(now, out);
+            if let Some(volume) = volumes.get_mut(owner.volume) {
+                volume.on_answer(&mut ctx, owner, answer);
+            }
+            self.after_volume_event(now, out, owner.volume);
         }
     }
 
@@ -74,7 +78,7 @@ impl ClientCore {
 
     fn oldest_request(&self, now: Instant) -> Option<Waiting> {
         let of_volumes =
-            self.volumes.iter().filter_map(|(_, volume)| Some((volume.ops.waiting_since()?, volume.lease.id())));
+            self.volumes.iter().filter_map(|(_, volume)| Some((volume.waiting_since()?, volume.lease.id())));
         let own = of_volumes.chain(self.frozen.unserved_since(now));
         let (since, volume) = own.chain(self.network.forwarding.oldest(now)).min()?;
         let age = now.saturating_since(since);

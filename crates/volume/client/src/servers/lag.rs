@@ -168,8 +168,11 @@ impl Servers {
             let lag = self.read_lag(now, server, sent, cost).filter(|_| !planted!("slow_reads_name_nobody"));
             let lag = lag.filter(|_| !is_catching_up);
             self.late_reads.answered(*reply_size);
-            let server = self.at(number);
+            let server = &mut self.servers[number as usize];
             server.read_latency.note(now, now.saturating_since(sent.at), sent.owner.is_none());
+            if server.host != self.host {
+                self.remote_reads.answered(now, server.read_latency.mean());
+            }
             server.read_cost.note(now, cost, *reply_size);
             if let (true, Some(lag)) = (server.read_lag.note_read(now, lag, cost), lag) {
                 self.held_up.push_back(HeldUp { write: None, cs, lag });

@@ -11,7 +11,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(25);
 /// A read is late after this many scans at the earliest. Scans are counted instead of time, because this process may
 /// stall too.
 pub(super) const LOOKS_MIN: u8 = 3;
-/// It must also have taken this many times the peak latency of the other replica.
+/// A local server loses its preference after this many.
+const SILENT_LOOKS: u8 = 2;
+/// A late read must also have taken this many times the peak latency of the other replica.
 const PEAK_RATIO_MIN: u32 = 3;
 /// A server is avoided for [`AVOID_FOR`] if it is unresponsive, or if its mean latency is this many times the other's.
 const MEAN_RATIO_MIN: u32 = 10;
@@ -40,6 +42,10 @@ impl ReadLatency {
             self.peak = latency.max(self.peak - self.peak / 32);
         }
         self.answered = now;
+    }
+
+    pub fn mean(&self) -> Duration {
+        self.mean
     }
 
     pub fn is_avoided(&self, now: Instant) -> bool {
@@ -93,14 +99,17 @@ impl Servers {
             if !matches!(server.state, super::State::Up { .. }) {
                 continue;
             }
+            let mut is_silent = false;
             for sent in server.reads() {
                 self.late_reads.arm(io);
                 sent.looks = sent.looks.saturating_add(1);
+                is_silent |= sent.looks >= SILENT_LOOKS && sent.ticket.is_some();
                 if let Some(owner) = sent.owner.filter(|_| sent.looks >= LOOKS_MIN && !planted!("late_read_waits")) {
                     let size = if sent.ticket.is_some() { sent.packet.reply_size } else { 0 };
                     late.push(LateRead { server: number, owner, sent: sent.at, size });
                 }
             }
+            server.is_silent |= is_silent;
         }
         late
     }

@@ -50,6 +50,10 @@ impl Server {
 }
 
 impl Passes {
+    pub(super) fn is_required(&self) -> bool {
+        self.is_required
+    }
+
     /// Takes the first request of a server that may be sent, and sends its pass if the link has not carried that.
     #[inline]
     pub(super) fn next(&mut self, io: &mut Io<'_>, server: &mut Server, link: LinkId) -> Option<Sent> {

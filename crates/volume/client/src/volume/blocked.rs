@@ -22,6 +22,7 @@ impl Volume {
         if self.servers.iter().all(|server| server.needed.is_empty()) || planted!("one_chunk_blocks_its_volume") {
             return;
         }
+        self.fold();
         let Some(last) = self.tracker.last_kept() else { return };
         while let Some(id) = self
             .parts

@@ -28,6 +28,9 @@ impl Volume {
         )];
         lines.extend(self.tracker.explain().map(|line| format!("  {line}")));
         self.servers.explain(servers, &mut lines);
+        if !self.lane.is_empty() {
+            lines.push(format!("  {} requests are in the lane", self.lane.len()));
+        }
         self.ops.explain(&mut lines);
         self.parts.explain(&mut lines);
         self.chunks.explain(&mut lines);

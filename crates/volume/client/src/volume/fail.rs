@@ -140,6 +140,7 @@ impl Volume {
 
     /// Starts to take a server out of all replica sets of the volume.
     pub(super) fn fail_server(&mut self, ctx: &mut Ctx<'_>, slot: u16) {
+        self.fold();
         self.probe.add_failure(ctx, &self.lease, &mut self.servers, slot).run(self, ctx);
     }
 

@@ -161,7 +161,7 @@ impl Volume {
 
     /// The count and bytes of the unflushed writes, and the count of users' unanswered operations.
     pub(crate) fn left(&self) -> ((u64, u64), usize) {
-        (self.tracker.unflushed(), self.ops.user_count())
+        (self.tracker.unflushed(), self.ops.user_count() + self.lane.len())
     }
 
     /// Starts to release the lease. Nothing is sent for this volume afterwards.
@@ -205,6 +205,7 @@ impl Volume {
         if self.lease.death().is_some() {
             return;
         }
+        self.fold();
         let was = self.lease.mark_dead(error.clone());
         if error == BlockError::Fenced && !matches!(was, State::Acquiring { .. }) {
             // Before the volume opens, only the reconciliation writes, and it copies existing data.

@@ -38,6 +38,7 @@ pub(super) enum EndWaiting<'a> {
 impl Volume {
     /// The chunks `first..end` do not exist any more. `holes`: they are known to be holes now.
     pub(super) fn forget_chunks(&mut self, ctx: &mut Ctx<'_>, first: u64, end: u64, holes: bool) {
+        self.fold();
         self.forget_writes(ctx, first, end);
         self.chunks.forget(first, end, holes);
         // A flush may wait for nothing but writes that were being resent to them.
@@ -46,6 +47,7 @@ impl Volume {
 
     /// Takes a chunk one step towards being ready.
     pub(super) fn drive(&mut self, ctx: &mut Ctx<'_>, index: u64) {
+        self.fold();
         let Some(chunk) = self.chunks.get_mut(&index) else { return };
         let is_asked = chunk.fetching || chunk.allocating || chunk.announcing || chunk.failing;
         if is_asked || chunk.calls > 0 || chunk.delayed {

@@ -4,6 +4,7 @@
 //! that span several; an owner asks for one by returning a [`next::Next`]. The sequences are grouped by subject:
 //!
 //! - [`lifecycle`]: opening and closing. [`reconcile`], [`tails`]: making replicas identical after a take-over.
+//! - [`lane`]: the short path of a healthy read or write. All the others are the long path.
 //! - [`ops`], [`blocks`]: users' operations, split into *parts* of one chunk and at most 1 MiB.
 //! - [`map`]: preparing a chunk for use. [`unwritten`]: its first write after a server has left its replica set.
 //! - [`mod@write`], [`read`], [`extents`]: one part at its replicas. [`flush`]: durability.
@@ -19,6 +20,7 @@ mod extents;
 mod fail;
 mod flush;
 mod full;
+mod lane;
 mod lifecycle;
 mod lost;
 mod map;
@@ -44,6 +46,7 @@ use state::chunk::{Chunk, Entry};
 use state::chunk_cache::ChunkCache;
 use state::flush_predictor::FlushPredictor;
 use state::handles::Handles;
+use state::lane::Lane;
 use state::lease::Lease;
 use state::liveness::LivenessProbe;
 use state::operations::Ops;
@@ -90,7 +93,8 @@ pub(crate) enum VolumeTimer {
 pub(crate) struct Volume {
     pub(crate) lease: Lease,
     pub(crate) handles: Handles,
-    pub(crate) ops: Ops,
+    ops: Ops,
+    lane: Lane,
     parts: Parts,
     chunks: ChunkCache,
     allocator: Allocator,
@@ -111,6 +115,7 @@ impl Volume {
             lease: Lease::new(id, mode, rule, deadline),
             handles: Handles::default(),
             ops: Ops::default(),
+            lane: Lane::default(),
             parts: Parts::default(),
             chunks: ChunkCache::default(),
             allocator: Allocator::default(),
@@ -129,7 +134,12 @@ impl Volume {
     pub(crate) fn is_settled(&self) -> bool {
         let is_told = self.settlement.unreported(&self.lease, &self.tracker).is_none()
             && self.settlement.settles_unanswered() == 0;
-        self.ops.is_empty() && self.tracker.load().0 == 0 && is_told
+        self.ops.is_empty() && self.lane.is_empty() && self.tracker.load().0 == 0 && is_told
+    }
+
+    /// When the oldest operation of a user that has not ended was submitted.
+    pub(crate) fn waiting_since(&self) -> Option<Instant> {
+        self.ops.waiting_since().into_iter().chain(self.lane.waiting_since()).min()
     }
 
     pub(crate) fn on_mds(&mut self, ctx: &mut Ctx<'_>, call: VolumeCall, result: Result<MdsReply, MdsError>) {
@@ -176,7 +186,15 @@ impl Volume {
         self.pump(ctx);
     }
 
+    #[inline]
     pub(crate) fn on_answer(&mut self, ctx: &mut Ctx<'_>, owner: Owner, answer: Answer) {
+        if let Some(answer) = self.answer_in_lane(ctx, owner, answer) {
+            self.answer_on_long_path(ctx, owner, answer);
+        }
+    }
+
+    #[inline(never)]
+    fn answer_on_long_path(&mut self, ctx: &mut Ctx<'_>, owner: Owner, answer: Answer) {
         if self.lease.death().is_some() {
             return;
         }
@@ -252,8 +270,8 @@ impl Volume {
         if !self.throttle.is_empty() {
             self.renumber_stuck_writes(ctx);
         }
-        for index in self.chunks.take_forgotten() {
-            self.drive(ctx, index);
+        if self.chunks.has_forgotten() {
+            self.chunks.take_forgotten().into_iter().for_each(|index| self.drive(ctx, index));
         }
         while self.ops.has_ready() {
             for op in self.ops.take_ready() {
@@ -319,6 +337,7 @@ impl Volume {
         self.handles.check(&self.lease);
         self.ops.check(&self.lease);
         self.parts.check(&self.lease, &self.chunks);
+        self.check_lane();
         self.chunks.check();
         self.allocator.check(&self.lease);
         self.servers.check(&self.lease);

@@ -6,7 +6,7 @@
 use super::blocks::{
     ChunkSpan, clip_extents, cover, gather, merge_edges, partial_blocks, split_at_chunks, split_zero_runs, take_blocks,
 };
-use super::state::operations::{Done, IfLost, Kind, Stage};
+use super::state::operations::{Done, IfLost, Kind, Op, Stage};
 use super::state::part::{Body, Part, ReadPart, WritePart};
 use super::{Volume, VolumeCall};
 use crate::core::Completion;
@@ -21,8 +21,8 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 pub(super) const EXTENT_CHUNKS: usize = 32;
 
 impl Volume {
-    /// Takes an operation of a user.
-    pub(crate) fn submit(&mut self, ctx: &mut Ctx<'_>, op: BlockOp, reserve: Reserve, done: BlockDone) {
+    /// Takes an operation of a user. True if it is in the lane.
+    pub(crate) fn submit(&mut self, ctx: &mut Ctx<'_>, op: BlockOp, reserve: Reserve, done: BlockDone) -> bool {
         // Reads do not delay the idle flush.
         if !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. }) {
             self.settlement.note_traffic(ctx.io.now);
@@ -30,11 +30,13 @@ impl Volume {
         match self.lease.validate(op) {
             Ok(mut kind) => {
                 self.flush_predictor.note(&mut kind);
-                self.ops.add(ctx, &self.lease, kind, reserve, Done::User(done), false).run(self, ctx);
+                let Err((kind, done)) = self.try_lane(ctx, kind, reserve, done) else { return true };
+                self.queue_op(ctx, kind, reserve, Done::User(done), false);
                 self.pump(ctx);
             }
             Err(answer) => ctx.done.push(Completion::Block(done, answer)),
         }
+        false
     }
 
     /// Queues an operation behind those it overlaps.
@@ -42,7 +44,16 @@ impl Volume {
         // A full volume must open before anything in it can be freed, so its reconciliation may use the reserve.
         let is_opening = matches!(done, Done::Reconcile);
         let reserve = if is_opening { Reserve::Erase } else { Reserve::None };
-        self.ops.add(ctx, &self.lease, kind, reserve, done, internal).run(self, ctx);
+        self.queue_op(ctx, kind, reserve, done, internal);
+    }
+
+    #[inline(never)]
+    fn queue_op(&mut self, ctx: &mut Ctx<'_>, kind: Kind, reserve: Reserve, done: Done, internal: bool) {
+        let lock = kind.lock(&self.lease, internal);
+        if lock.as_ref().is_some_and(|(blocks, is_exclusive)| self.lane.conflicts(blocks, *is_exclusive)) {
+            self.fold();
+        }
+        self.ops.add(Op::new(kind, reserve, ctx.io.now, done, internal), lock).run(self, ctx);
     }
 
     /// Begins an operation whose lock is held.

@@ -26,7 +26,7 @@ use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ChunkVersion, Duration, Sequence};
-use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_TIMED, FLAG_ZERO};
 use cairn_wire::mds::LeaseMode;
 use std::ops::Range;
 
@@ -38,6 +38,41 @@ pub(crate) fn is_good(workers: Workers, reply: &DataReply, data: &Buf, count: u3
     }
     reply.flags & FLAG_ZERO != 0
         || (reply.checksums.len() == count as usize && checksums::verify(workers, data, &reply.checksums))
+}
+
+/// The request for these blocks, which carries the settled `mark`.
+pub(super) fn read_request(lease: &Lease, entry: &Entry, span: ChunkSpan, mark: u64) -> DataRequest {
+    DataRequest {
+        op: DataOp::Read,
+        flags: FLAG_TIMED,
+        volume: lease.id(),
+        chunk: entry.chunk,
+        version: entry.version,
+        epoch: lease.epoch(),
+        sequence: Sequence(0),
+        settled: Sequence(mark),
+        first_block: span.first,
+        block_count: span.count,
+        checksums: Default::default(),
+    }
+}
+
+impl ServerSlots {
+    pub(super) fn send_read(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        lease: &Lease,
+        entry: &Entry,
+        slot: u16,
+        request: &DataRequest,
+        part: u64,
+    ) {
+        self.send_data(ctx, lease, slot, request, Ask::Read { part });
+        let chosen = self.server(slot).number;
+        for other in entry.current() {
+            ctx.servers.preconnect_if_faster(&mut ctx.io, self.server(other).number, chosen);
+        }
+    }
 }
 
 /// Decides the next step of a read or of an extents query.
@@ -208,24 +243,9 @@ impl Reader<'_> {
         if self.servers.lacks_fence(slot) {
             return self.wait_for_all_fences(index, id);
         }
-        let request = DataRequest {
-            op: DataOp::Read,
-            flags: 0,
-            volume: self.lease.id(),
-            chunk: entry.chunk,
-            version: entry.version,
-            epoch: self.lease.epoch(),
-            sequence: Sequence(0),
-            settled: Sequence(self.settlement.mark_for(self.servers, self.tracker, [slot])),
-            first_block: first,
-            block_count: count,
-            checksums: Default::default(),
-        };
-        self.servers.send_data(ctx, self.lease, slot, &request, Ask::Read { part: id });
-        let chosen = self.servers.server(slot).number;
-        for other in entry.current() {
-            ctx.servers.preconnect_if_faster(&mut ctx.io, self.servers.server(other).number, chosen);
-        }
+        let mark = self.settlement.mark_for(self.servers, self.tracker, [slot]);
+        let request = read_request(self.lease, &entry, ChunkSpan { index, first, count }, mark);
+        self.servers.send_read(ctx, self.lease, &entry, slot, &request, id);
         if let Some((read, ..)) = self.parts.read_part(id) {
             read.at = Some(slot);
             read.version = entry.version;
@@ -391,7 +411,7 @@ impl Reader<'_> {
     }
 
     /// Notes where a read was served.
-    fn count_read(&self, ctx: &mut Ctx<'_>, slot: u16, index: u64, blocks: Range<u32>) {
+    pub(super) fn count_read(&self, ctx: &mut Ctx<'_>, slot: u16, index: u64, blocks: Range<u32>) {
         // Looked up only for a remote read.
         let entry = std::iter::once(index).filter_map(|index| self.chunks.get(&index)?.entry.as_ref());
         let replicas = entry.flat_map(|entry| entry.current()).map(|slot| self.servers.server(slot).number);

@@ -1,13 +1,14 @@
 //! One write or unmap at its replicas (rule 3), and the start of every kind of part.
 
 use super::Volume;
+use super::blocks::ChunkSpan;
 use super::map::{RETRY_FIRST, RETRY_LATER, RETRY_SOON};
 use super::next::Next;
 use super::state::allocator::Allocator;
 use super::state::chunk::Entry;
 use super::state::chunk_cache::ChunkCache;
 use super::state::lease::Lease;
-use super::state::part::{Body, Delivery, Part, Target, Targets};
+use super::state::part::{Body, Delivery, Part, Target};
 use super::state::parts::Parts;
 use super::state::server_slots::{Fence, ServerSlots};
 use super::state::settlement::Settlement;
@@ -15,7 +16,7 @@ use super::state::tracker::Tracker;
 use crate::io::Ctx;
 use crate::servers::{Ask, Owner, Packet};
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Sequence};
+use cairn_types::{ChunkVersion, Duration, Sequence};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, reserve_flags};
 
 const HEADER_BLOCK: u64 = cairn_wire::mds::layers::LAYER_HEADER_OFFSET / cairn_types::BLOCK_SIZE_U64;
@@ -111,9 +112,6 @@ impl Volume {
         if may_be_stale {
             self.chunks.refresh(ctx, &self.lease, index);
         }
-        let Some(entry) = &self.chunks.chunk(index).entry else { unreachable!("just seen") };
-        let slots: Targets = entry.reps.iter().map(|rep| Target::unsent(rep.slot)).collect();
-        let version = entry.version.0;
         if !internal && self.throttle.is_filling(&self.tracker) {
             self.flush_in_background(ctx);
             if !self.throttle.has_capacity(&self.tracker) {
@@ -121,23 +119,26 @@ impl Volume {
                 return;
             }
         }
-        let bytes = if unmap { 0 } else { count * BLOCK_SIZE as u32 };
         assert!(
             internal || self.throttle.has_capacity(&self.tracker),
             "a write beyond the bound of unsettled ones: {:?}",
             self.tracker.load()
         );
-        let sequence = self.tracker.issue(index, bytes);
-        slots.iter().for_each(|target| self.tracker.sent(sequence, target.slot, version));
-        self.throttle.update_budget(&self.tracker);
         let chunk = self.chunks.chunk(index);
         chunk.unsettled += 1;
-        let Some(Part { body: Body::Write(write), .. }) = self.parts.get_mut(id) else { unreachable!("just seen") };
-        write.sequence = sequence;
-        write.targets = slots;
+        let entry = chunk.entry.as_deref().expect("just seen");
+        self.parts.get_mut(id).expect("just seen").number_write(entry, &mut self.tracker);
+        self.throttle.update_budget(&self.tracker);
         self.writer().send_unsent(ctx, id);
-        if !unmap
-            && u64::from(first + count) > self.lease.chunk_blocks() / 2
+        if !unmap {
+            self.allocate_ahead_of(ctx, ChunkSpan { index, first, count });
+        }
+    }
+
+    /// Prepares the next chunk once a sequential writer has passed the middle of this one.
+    pub(super) fn allocate_ahead_of(&mut self, ctx: &mut Ctx<'_>, span: ChunkSpan) {
+        let ChunkSpan { index, first, count } = span;
+        if u64::from(first + count) > self.lease.chunk_blocks() / 2
             && self.allocator.is_sequential(&self.lease, index, first, count)
         {
             self.chunks.allocate_ahead(&self.lease, index).run(self, ctx);
@@ -152,20 +153,13 @@ impl Volume {
         if write.is_rolling_back {
             return;
         }
-        let have = write.targets.iter().filter(|target| target.at == Delivery::Ok).count();
-        let enough = if planted!("acknowledge_before_all_replicas") {
-            have + 1 >= write.targets.len()
-        } else {
-            have == write.targets.len()
-        };
-        if !enough {
+        if !write.is_everywhere() {
             if write.targets.iter().any(|target| target.at == Delivery::Missing) {
                 self.writer().check_missing(ctx, id).run(self, ctx);
             }
             self.writer().on_refused(ctx, id).run(self, ctx);
             return;
         }
-        let sequence = write.sequence;
         let index = part.index;
         if self.chunks[&index].entry.as_deref().is_some_and(|entry| write.lacks_member_of(entry)) {
             // The set has gained a member that lacks the write. It is sent there once the chunk is ready in the new
@@ -183,23 +177,25 @@ impl Volume {
             self.lease.refetch_later(ctx, index);
             return;
         }
-        self.finish_write(ctx, id, sequence);
+        self.finish_write(ctx, id);
     }
 
     /// Every replica has the write: it is acknowledged, and kept until it is settled.
-    fn finish_write(&mut self, ctx: &mut Ctx<'_>, id: u64, sequence: u64) {
-        let mut part = self.parts.remove(id).expect("the caller holds it");
+    pub(super) fn keep_until_settled(&mut self, ctx: &mut Ctx<'_>, mut part: Box<Part>) {
         let Body::Write(write) = &mut part.body else { unreachable!("only for writes") };
         if let Some((_, packet)) = write.packet.take() {
             ctx.servers.packets.keep(packet);
         }
-        let op = part.op;
-        let index = part.index;
-        let resending = std::mem::take(&mut part.resending);
-        self.tracker.acknowledge(sequence, Some(Box::new(part)));
-        let chunk = self.chunks.chunk(index);
+        let chunk = self.chunks.get_mut(&part.index).expect("a part pins its chunk");
         chunk.active -= 1;
-        chunk.resending -= u32::from(resending);
+        chunk.resending -= u32::from(std::mem::take(&mut part.resending));
+        self.tracker.acknowledge(part.sequence(), Some(part));
+    }
+
+    fn finish_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let part = self.parts.remove(id).expect("the caller holds it");
+        let Part { op, index, resending, .. } = part;
+        self.keep_until_settled(ctx, Box::new(part));
         if !resending {
             self.finish_pending(ctx, op, None);
         } else {
@@ -266,12 +262,15 @@ impl Volume {
 
     /// Takes the durable mark of an answer.
     pub(super) fn note_durable(&mut self, ctx: &mut Ctx<'_>, slot: u16, reply: &DataReply) {
-        if reply.status == DataStatus::Ok
-            && reply.epoch == self.lease.epoch()
-            && self.tracker.durable(slot, reply.durable.0)
-        {
+        if self.take_durable(slot, reply) {
             self.advance(ctx);
         }
+    }
+
+    /// True if the server's mark has changed, so that [`Volume::advance`] must follow.
+    pub(super) fn take_durable(&mut self, slot: u16, reply: &DataReply) -> bool {
+        let is_of_lease = reply.status == DataStatus::Ok && reply.epoch == self.lease.epoch();
+        is_of_lease && self.tracker.durable(slot, reply.durable.0)
     }
 
     /// Moves the settled mark and lets throttled writes go.
@@ -297,6 +296,52 @@ impl Volume {
             servers: &mut self.servers,
             tracker: &mut self.tracker,
             settlement: &self.settlement,
+        }
+    }
+}
+
+impl ServerSlots {
+    /// Sends the write `id` to each of its targets that is unsent, with the settled `mark`.
+    pub(super) fn send_write(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        lease: &Lease,
+        entry: &Entry,
+        part: &mut Part,
+        id: u64,
+        mark: u64,
+    ) {
+        let Body::Write(write) = &mut part.body else { unreachable!("only for writes") };
+        if write.packet.as_ref().is_none_or(|(version, _)| *version != entry.version) {
+            let request = DataRequest {
+                op: if write.unmap { DataOp::Unmap } else { DataOp::Write },
+                flags: reserve_flags(write.reserve) | if write.fua { FLAG_DURABLE } else { 0 },
+                volume: lease.id(),
+                chunk: entry.chunk,
+                version: entry.version,
+                epoch: lease.epoch(),
+                sequence: Sequence(write.sequence),
+                settled: Sequence(mark),
+                first_block: part.first,
+                block_count: part.count,
+                checksums: std::mem::take(&mut write.checksums),
+            };
+            let mut packet = Packet::data(&request, write.data.clone());
+            packet.timings.index = part.index;
+            if part.first == 0 && part.index * lease.chunk_blocks() == HEADER_BLOCK {
+                packet.claim_header(lease.id(), lease.epoch());
+            }
+            write.packet = Some((entry.version, ctx.servers.packets.share(packet)));
+            write.checksums = request.checksums;
+        }
+        let (_, packet) = write.packet.as_ref().expect("just made");
+        for target in write.targets.iter_mut().filter(|target| target.at == Delivery::Unsent) {
+            target.at = Delivery::Sent;
+            target.version = entry.version;
+            let server = self.server_mut(target.slot);
+            server.sent_mark = server.sent_mark.max(mark);
+            let owner = Owner { volume: lease.key(), slot: target.slot, ask: Ask::Write { part: id } };
+            ctx.servers.send(&mut ctx.io, server.number, packet.clone(), owner);
         }
     }
 }
@@ -330,47 +375,13 @@ impl Writer<'_> {
 
     /// Sends a write to every target that does not have it and is not being asked.
     fn send_unsent(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let volume = self.lease.id();
-        let epoch = self.lease.epoch();
-        let key = self.lease.key();
-        let Some(Part { body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        let mark = self.settlement.mark_for(self.servers, self.tracker, write.targets.iter().map(|target| target.slot));
         let Some(part) = self.parts.get_mut(id) else { return };
-        let Body::Write(write) = &mut part.body else { return };
-        if write.is_rolling_back {
-            return;
-        }
+        let Body::Write(write) = &part.body else { return };
         let Some(Some(entry)) = self.chunks.get(&part.index).map(|chunk| &chunk.entry) else { return };
-        if write.packet.as_ref().is_none_or(|(version, _)| *version != entry.version) {
-            let request = DataRequest {
-                op: if write.unmap { DataOp::Unmap } else { DataOp::Write },
-                flags: reserve_flags(write.reserve) | if write.fua { FLAG_DURABLE } else { 0 },
-                volume,
-                chunk: entry.chunk,
-                version: entry.version,
-                epoch,
-                sequence: Sequence(write.sequence),
-                settled: Sequence(mark),
-                first_block: part.first,
-                block_count: part.count,
-                checksums: std::mem::take(&mut write.checksums),
-            };
-            let mut packet = Packet::data(&request, write.data.clone());
-            packet.timings.index = part.index;
-            if part.first == 0 && part.index * self.lease.chunk_blocks() == HEADER_BLOCK {
-                packet.claim_header(volume, epoch);
-            }
-            write.packet = Some((entry.version, ctx.servers.packets.share(packet)));
-            write.checksums = request.checksums;
-        }
-        let packet = write.packet.as_ref().expect("just made").1.clone();
-        for target in write.targets.iter_mut().filter(|target| target.at == Delivery::Unsent) {
-            target.at = Delivery::Sent;
-            target.version = entry.version;
-            let server = self.servers.server_mut(target.slot);
-            server.sent_mark = server.sent_mark.max(mark);
-            let owner = Owner { volume: key, slot: target.slot, ask: Ask::Write { part: id } };
-            ctx.servers.send(&mut ctx.io, server.number, packet.clone(), owner);
+        if !write.is_rolling_back {
+            let slots = write.targets.iter().map(|target| target.slot);
+            let mark = self.settlement.mark_for(self.servers, self.tracker, slots);
+            self.servers.send_write(ctx, self.lease, entry, part, id, mark);
         }
     }
 

@@ -93,12 +93,37 @@ fn concurrent_operations_survive_random_faults_and_take_overs() {
     }
 }
 
+/// The lane may hand its requests to the long path at any point, and nobody can tell.
+#[test]
+fn folds_of_the_lane_change_no_frame_and_no_result() {
+    for seed in 2000..2004 {
+        let trace = |fold_every| {
+            let world = storm_with(seed, |world| {
+                world.trace = true;
+                world.fold_every = fold_every;
+            });
+            assert_eq!(world.folded_requests > 0, fold_every.is_some());
+            let results = format!("{:?}", world.outcomes.borrow().blocks);
+            (world.log, results)
+        };
+        let unfolded = trace(None);
+        for fold_every in [1, 2, 7] {
+            assert!(trace(Some(fold_every)) == unfolded, "seed {seed} differs with a fold every {fold_every} events");
+        }
+    }
+}
+
 /// One seed of it: 220 steps.
 pub fn storm(seed: u64) {
+    storm_with(seed, |_| ());
+}
+
+fn storm_with(seed: u64, prepare: impl FnOnce(&mut World)) -> World {
     const BLOCKS: u64 = 40;
     {
         eprintln!("seed {seed}");
         let (mut world, mut client, volume, mut handle) = ready(seed, 4);
+        prepare(&mut world);
         let mut rng = Rng::new(seed * 77);
         let mut blocks = vec![Block { settled: 0, pending: Vec::new() }; BLOCKS as usize];
         let mut reads: Vec<(u64, u64, u8)> = Vec::new();
@@ -235,5 +260,6 @@ pub fn storm(seed: u64) {
         world.run_for(SECOND);
         let tails: Vec<usize> = (1..=4).map(|s| world.cs(s, |cs| cs.store().tail(volume).count())).collect();
         assert_eq!(tails.iter().sum::<usize>(), 0, "seed {seed}: {tails:?}\n{}", world.log.join("\n"));
+        world
     }
 }

@@ -245,6 +245,10 @@ pub struct World {
     pub log: Vec<String>,
     /// Log every request and answer of the data path.
     pub trace: bool,
+    /// The lanes of clients are folded before every event whose number is a multiple of this.
+    pub fold_every: Option<u64>,
+    pub folded_requests: usize,
+    event_count: u64,
     tokens: u64,
     pub on_no_space: OnNoSpace,
     /// A server that may give up.
@@ -288,6 +292,9 @@ impl World {
             notices: Vec::new(),
             log: Vec::new(),
             trace: std::env::var_os("SEED").is_some(),
+            fold_every: None,
+            folded_requests: 0,
+            event_count: 0,
             tokens: 0,
             on_no_space: OnNoSpace::Wait,
             expendable: None,
@@ -443,6 +450,12 @@ impl World {
             return;
         }
         let Some(process) = self.places[place].process.as_mut() else { return };
+        self.event_count += 1;
+        if self.fold_every.is_some_and(|every| self.event_count.is_multiple_of(every))
+            && let Some(client) = process.any().downcast_mut::<ClientCore>()
+        {
+            self.folded_requests += client.fold_lanes();
+        }
         let mut out = Effects::default();
         process.step(now, event, &mut out);
         process.step(now, Event::Turn, &mut out);

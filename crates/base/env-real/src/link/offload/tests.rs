@@ -4,6 +4,7 @@ use super::threads::BATCHES_MAX;
 use super::*;
 use crate::link::{Flush, Shaker, flush, receive, wait_to_write};
 use crate::socket::Socket;
+use crate::socket::WriteHalf;
 use crate::tls::{self, NodeKey};
 use crate::{Identity, Reactor, ReactorConfig, ReactorOptions};
 use cairn_env::{Buf, Output};

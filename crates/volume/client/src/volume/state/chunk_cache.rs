@@ -65,6 +65,10 @@ impl ChunkCache {
         std::mem::take(&mut self.forgotten)
     }
 
+    pub(crate) fn has_forgotten(&self) -> bool {
+        !self.forgotten.is_empty()
+    }
+
     pub(crate) fn clear(&mut self) {
         self.chunks.clear();
         self.chunk_order.clear();

@@ -8,6 +8,7 @@ pub(super) mod chunk;
 pub(super) mod chunk_cache;
 pub(super) mod flush_predictor;
 pub(super) mod handles;
+pub(super) mod lane;
 pub(super) mod lease;
 pub(super) mod liveness;
 pub(super) mod operations;

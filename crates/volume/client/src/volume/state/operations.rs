@@ -16,6 +16,7 @@ use cairn_types::{BLOCK_SIZE_U64, Instant, Reserve};
 use cairn_wire::mds::MdsRequest;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Who wants the outcome.
 pub(crate) enum Done {
@@ -92,6 +93,31 @@ impl Kind {
     pub(crate) fn flush(upto: u64, covered: u64) -> Self {
         Self::Flush { waiting: Vec::new(), upto, covered }
     }
+
+    /// The blocks that it locks, and whether it needs them for itself.
+    pub(crate) fn lock(&self, lease: &Lease, internal: bool) -> Option<(Range<u64>, bool)> {
+        let blocks = |offset: &u64, len: u64| {
+            let (first, end) = cover(*offset, len);
+            first..end
+        };
+        match self {
+            Self::Read { offset, len } => Some((blocks(offset, *len), false)),
+            // The result is only a point-in-time view of up to the whole volume, so it takes no lock.
+            Self::Extents { .. } => None,
+            Self::Write { offset, data, .. } | Self::Compare { offset, data, .. } => {
+                Some((blocks(offset, data.len() as u64), true))
+            }
+            // The lock extends to the end of the chunk, which may be dropped.
+            Self::Zero { offset, if_lost: IfLost::Drop { index }, .. } => {
+                Some((offset / BLOCK_SIZE_U64..(index + 1) * lease.chunk_blocks(), true))
+            }
+            Self::Zero { offset, len, .. } => Some((blocks(offset, *len), true)),
+            Self::Flush { .. } => None,
+            // The reconciliation runs alone.
+            Self::Copy { .. } if internal => None,
+            Self::Copy { block, count, .. } => Some((*block..*block + u64::from(*count), true)),
+        }
+    }
 }
 
 /// What zeroing does in a chunk that was declared lost.
@@ -127,6 +153,24 @@ pub(crate) struct Op {
     pub(crate) pieces: SmallVec<Option<Buf>, 1>,
     pub extents: Vec<Extent>,
     pub done: Done,
+}
+
+impl Op {
+    pub(crate) fn new(kind: Kind, reserve: Reserve, submitted: Instant, done: Done, internal: bool) -> Self {
+        Self {
+            kind,
+            submitted,
+            stage: Stage::Queued,
+            locked: false,
+            internal,
+            reserve,
+            left: 0,
+            error: None,
+            pieces: SmallVec::new(),
+            extents: Vec::new(),
+            done,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -270,54 +314,36 @@ impl Ops {
     }
 
     /// Queues an operation behind those that it overlaps.
-    pub(crate) fn add(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        lease: &Lease,
-        kind: Kind,
-        reserve: Reserve,
-        done: Done,
-        internal: bool,
-    ) -> Next {
-        self.last_id += 1;
-        let id = self.last_id;
-        let lock = match &kind {
-            Kind::Read { offset, len } => Some((cover(*offset, *len), false)),
-            // The result is only a point-in-time view of up to the whole volume, so it takes no lock.
-            Kind::Extents { .. } => None,
-            Kind::Write { offset, data, .. } | Kind::Compare { offset, data, .. } => {
-                Some((cover(*offset, data.len() as u64), true))
-            }
-            Kind::Zero { offset, len, if_lost, .. } => {
-                let (first, end) = cover(*offset, *len);
-                let end = match if_lost {
-                    // The lock extends to the end of the chunk, which may be dropped.
-                    IfLost::Drop { index } => (index + 1) * lease.chunk_blocks(),
-                    IfLost::Fail | IfLost::Skip => end,
-                };
-                Some(((first, end), true))
-            }
-            Kind::Flush { .. } => None,
-            // The reconciliation runs alone.
-            Kind::Copy { .. } if internal => None,
-            Kind::Copy { block, count, .. } => Some(((*block, *block + u64::from(*count)), true)),
-        };
-        let op = Op {
-            kind,
-            submitted: ctx.io.now,
-            stage: Stage::Queued,
-            locked: lock.is_some(),
-            internal,
-            reserve,
-            left: 0,
-            error: None,
-            pieces: SmallVec::new(),
-            extents: Vec::new(),
-            done,
-        };
-        self.ops.insert(id, op);
-        let free = lock.is_none_or(|((first, end), exclusive)| self.locks.acquire(id, first, end, exclusive));
+    pub(crate) fn add(&mut self, op: Op, lock: Option<(Range<u64>, bool)>) -> Next {
+        let id = self.next_id();
+        self.ops.insert(id, Op { locked: lock.is_some(), ..op });
+        let free = lock.is_none_or(|(blocks, exclusive)| self.locks.acquire(id, blocks.start, blocks.end, exclusive));
         if free { Next::StartOp(id) } else { Next::Wait }
+    }
+
+    pub(crate) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// True if an operation on these blocks would start at once.
+    #[inline]
+    pub(crate) fn is_free(&self, blocks: &Range<u64>, is_exclusive: bool) -> bool {
+        self.is_resumed && self.locks.is_free(blocks.start, blocks.end, is_exclusive)
+    }
+
+    /// Adds an aligned read or write of the lane, whose one part is under way.
+    pub(crate) fn add_acting(&mut self, id: u64, kind: Kind, reserve: Reserve, submitted: Instant, done: BlockDone) {
+        let (first, end, is_write) = match &kind {
+            Kind::Read { offset, len } => (*offset, offset + len, false),
+            Kind::Write { offset, data, .. } => (*offset, offset + data.len() as u64, true),
+            _ => unreachable!("the lane has only reads and writes"),
+        };
+        let is_granted = self.locks.acquire(id, first / BLOCK_SIZE_U64, end / BLOCK_SIZE_U64, is_write);
+        assert!(is_granted, "a request of the lane overlaps an operation");
+        let pieces = if is_write { SmallVec::new() } else { [None].into() };
+        let op = Op::new(kind, reserve, submitted, Done::User(done), false);
+        self.ops.insert(id, Op { stage: Stage::Acting, locked: true, left: 1, pieces, ..op });
     }
 
     /// Takes whole chunks out of the map for an operation that holds the lock on them.

@@ -2,11 +2,13 @@
 
 use super::chunk::{Entry, SlotReplica};
 use super::lease::State;
+use super::tracker::Tracker;
 use crate::servers::Packet;
 use crate::{Workers, checksums};
 use cairn_env::block::BlockError;
 use cairn_env::{Buf, Bufs, Checksums};
 use cairn_stdx::checksum::crc64;
+use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Instant, Reserve};
 use cairn_wire::data::DataStatus;
 use smallvec::SmallVec;
@@ -29,6 +31,22 @@ impl Part {
     /// Its blocks within the chunk.
     pub(crate) fn blocks(&self) -> Range<u32> {
         self.first..self.first + self.count
+    }
+
+    /// The sequence of a write; zero until it is first sent.
+    pub(crate) fn sequence(&self) -> u64 {
+        let Body::Write(write) = &self.body else { unreachable!("only for writes") };
+        write.sequence
+    }
+
+    /// Gives a write the next sequence, and the replicas of its chunk as its targets.
+    pub(crate) fn number_write(&mut self, entry: &Entry, tracker: &mut Tracker) {
+        let Body::Write(write) = &mut self.body else { unreachable!("only for writes") };
+        let bytes = if write.unmap { 0 } else { self.count * BLOCK_SIZE as u32 };
+        let slots = entry.reps.iter().map(|rep| rep.slot);
+        write.sequence = tracker.issue_to(self.index, bytes, slots.clone(), entry.version.0);
+        write.targets.clear();
+        slots.for_each(|slot| write.targets.push(Target::unsent(slot)));
     }
 
     /// True for a write that may complete below the minimum of replicas. A resent write was already acknowledged, and a
@@ -221,6 +239,13 @@ impl WritePart {
         let parked = if self.parked { ", parked below the minimum" } else { "" };
         let is_rolling_back = if self.is_rolling_back { ", being rolled back" } else { "" };
         format!("write {}: {}{parked}{is_rolling_back}", self.sequence, targets.join(", "))
+    }
+
+    /// Every replica has taken it.
+    #[inline]
+    pub(crate) fn is_everywhere(&self) -> bool {
+        let lacking = self.targets.iter().filter(|target| target.at != Delivery::Ok).count();
+        lacking <= usize::from(planted!("acknowledge_before_all_replicas"))
     }
 
     /// Every replica has answered, and some did not take it.

@@ -38,6 +38,19 @@ impl Parts {
         self.parts.insert(part)
     }
 
+    /// The key for a request of the lane, which becomes a part only in a fold.
+    pub(crate) fn reserve(&mut self) -> u64 {
+        self.parts.reserve()
+    }
+
+    pub(crate) fn fill(&mut self, id: u64, part: Part) {
+        self.parts.fill(id, part);
+    }
+
+    pub(crate) fn release(&mut self, id: u64) {
+        self.parts.release(id);
+    }
+
     pub(crate) fn remove(&mut self, id: u64) -> Option<Part> {
         self.parts.remove(id)
     }

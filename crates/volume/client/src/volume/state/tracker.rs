@@ -123,6 +123,21 @@ impl Tracker {
         self.last()
     }
 
+    /// Numbers a new write that goes to the servers in `slots`, in this version of its chunk.
+    #[inline]
+    pub(crate) fn issue_to(&mut self, index: u64, bytes: u32, slots: impl Iterator<Item = u16>, version: u64) -> u64 {
+        let sequence = self.issue(index, bytes);
+        let mut servers = SlotSet::default();
+        for slot in slots {
+            servers.add(slot);
+            self.mark(slot).sent = sequence;
+        }
+        let entry = self.entries.back_mut().expect("it was just issued");
+        entry.servers = servers;
+        entry.version = version;
+        sequence
+    }
+
     /// Gives an unacknowledged write the next number. Its old one needs nobody.
     pub(crate) fn reissue(&mut self, old: u64) -> u64 {
         let entry = self.entry(old).expect("an unacknowledged write is not settled");
