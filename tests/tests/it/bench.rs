@@ -82,6 +82,9 @@ fn a_topology_is_refused_where_it_would_not_be_measured() {
     ] {
         cluster.cairn(&["bench", "--suite", suite, "--topology", list]).must_fail(list, 2, why);
     }
+    for (suite, why) in [("paths", "--history needs a temporary cluster"), ("core", "is for --suite paths")] {
+        cluster.cairn(&["bench", "--suite", suite, "--history", "clone"]).must_fail(suite, 2, why);
+    }
 }
 
 fn paths_suite(dir: &Path) -> Command {
@@ -113,6 +116,21 @@ fn the_paths_suite_measures_with_and_without_a_local_replica_and_checks_its_link
     let all_over_tcp = process::run(paths_suite(scratch.path()).env("CAIRN_LINKS", "tcp"), HANGS);
     all_over_tcp.must_fail("no local link", 1, "is not over a Unix socket alone");
     assert_eq!(std::fs::read_dir(scratch.path()).expect("list").count(), 0);
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_paths_suite_reads_a_clone_and_an_aged_volume_before_it_writes_them() {
+    for history in ["clone", "aged"] {
+        let scratch = scratch();
+        let mut suite = paths_suite(scratch.path());
+        suite.args(["--topology", "single", "--history", history]);
+        let text = process::run(&mut suite, HANGS).must_succeed(history);
+        let rows: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+        let reads: Vec<bool> = rows.iter().map(|row| row["load"].as_str().expect("a load").contains("read")).collect();
+        assert_eq!(reads, [true, true, true, false, false, false, false]);
+        assert!(rows.iter().all(|row| row["history"] == history), "{text}");
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The suite `paths`: each way to a volume in the shapes of the core suite, for each topology.
 
+use super::history::History;
 use super::load::Shape;
 use super::paths::{self, Measurement, Path};
 use super::report::{Goal, Line, print_table};
@@ -25,6 +26,7 @@ struct Row {
     keep_awake: bool,
     load: &'static str,
     topology: Option<Topology>,
+    history: History,
     tmpfs: Option<bool>,
     library: Measurement,
     vhost: Measurement,
@@ -37,6 +39,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     let size = args.size.unwrap_or(SIZE_DEFAULT);
     let seconds = args.runtime.unwrap_or(SECONDS_DEFAULT);
     let topologies = if args.topology.is_empty() { &TOPOLOGIES_DEFAULT[..] } else { &args.topology[..] };
+    let history = args.history.unwrap_or(History::Fresh);
     if size < 1 << 20 {
         return Err(usage("--suite paths needs a --size of 1M or more"));
     }
@@ -47,7 +50,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
         let list = topologies.iter().map(|topology| topology.word()).collect::<Vec<_>>().join(",");
         let size = size.to_string();
         let seconds = seconds.to_string();
-        let words = ["bench", "--suite", "paths", "--size", &size, "--runtime", &seconds, "--topology", &list];
+        let options = ["--size", &size, "--runtime", &seconds, "--topology", &list, "--history", history.word()];
+        let words = [&["bench", "--suite", "paths"][..], &options].concat();
         // The other topologies bring their own chunk servers.
         let stores: &[&str] = if topologies.contains(&Topology::Unix) { &[] } else { &["--cs-size", "512M"] };
         return suite::run_in_quickstart(cluster, args, &[&["--no-mount"], stores].concat(), &words);
@@ -57,7 +61,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     if suite::is_in_own_quickstart() {
         for &topology in topologies {
             eprintln!("{}: {}", topology.word(), topology.description());
-            let hosts = Hosts::start(cluster, topology, &raw_dir(args), size)?;
+            let hosts = Hosts::start(cluster, topology, &raw_dir(args), history.stored_bytes(size))?;
             suite::wait_until_settled();
             // The first topology has the names of a run with only one.
             let suffix = if rows.is_empty() { String::new() } else { format!(", {}", topology.word()) };
@@ -65,10 +69,11 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
             let measured = compare(cluster, args, size, duration, hosts.as_ref(), &suffix)?;
             rows.extend(measured.into_iter().map(|row| Row { topology: Some(topology), tmpfs, ..row }));
         }
-    } else if args.topology.is_empty() {
+    } else if args.topology.is_empty() && args.history.is_none() {
         rows = compare(cluster, args, size, duration, None, "")?;
     } else {
-        return Err(usage("--topology needs a temporary cluster; leave out -c, and unset CAIRN_CLUSTER"));
+        let option = if args.history.is_some() { "--history" } else { "--topology" };
+        return Err(usage(format!("{option} needs a temporary cluster; leave out -c, and unset CAIRN_CLUSTER")));
     }
     Ok(Report::new(rows, |rows| print(&rows)))
 }
@@ -82,7 +87,10 @@ fn compare(
     suffix: &str,
 ) -> Result<Vec<Row>> {
     let keep_awake = awake::hold();
-    paths::with_volumes(cluster, args, size, hosts, |names, span| {
+    let history = args.history.unwrap_or(History::Fresh);
+    let mut loads = suite::shapes();
+    history.order(&mut loads);
+    let rows = |names: &[String], span: u64| {
         let row = |(load, shape): (&'static str, Shape)| {
             let shape = Shape { duration, ..shape };
             eprintln!("{load}");
@@ -100,9 +108,12 @@ fn compare(
             let note = format!("op/s: library {:.0}, vhost {:.0}, NBD {:.0}", rates[0], rates[1], rates[2]);
             let share = 100.0 * rates[1] / rates[0];
             let line = Line::new(&format!("{load}: vhost{suffix}"), share, "%", Goal::AtLeast, 85.0, note);
-            Ok(Row { line, keep_awake, load, topology: None, tmpfs: None, library, vhost, nbd, attached })
+            Ok(Row { line, keep_awake, load, topology: None, history, tmpfs: None, library, vhost, nbd, attached })
         };
-        suite::shapes().into_iter().map(row).collect()
+        loads.into_iter().map(row).collect()
+    };
+    paths::with_volumes(cluster, args, size, hosts, |filled, span| {
+        history.with(cluster, filled, span, |names| rows(names, span))
     })
 }
 

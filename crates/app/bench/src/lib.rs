@@ -21,6 +21,7 @@ mod encoding;
 mod files;
 mod fleet;
 mod growth;
+mod history;
 mod interrupt;
 mod journal;
 pub mod load;
@@ -137,6 +138,9 @@ pub struct BenchArgs {
     /// With `--suite paths` in a temporary cluster: where the replicas are. Default: hyperconverged,remote.
     #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
     topology: Vec<topology::Topology>,
+    /// With `--suite paths` in a temporary cluster: what has happened to the volume before. Default: fresh.
+    #[arg(long, value_enum, requires = "suite")]
+    history: Option<history::History>,
     /// With `--suite pauses`: the events to measure. Default: all.
     #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
     events: Vec<pauses::Event>,
@@ -260,6 +264,9 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     cairn_command::optimization::note_if_unoptimized();
     if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
         return Err(usage("--topology is for --suite paths"));
+    }
+    if args.history.is_some() && args.suite.as_deref() != Some("paths") {
+        return Err(usage("--history is for --suite paths"));
     }
     if (!args.events.is_empty() || args.executable.is_some()) && args.suite.as_deref() != Some("pauses") {
         return Err(usage("--events and --executable are for --suite pauses"));

@@ -8,6 +8,7 @@ use cairn_env::block::{BlockDevice, BlockError, BlockOp};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::Rng;
 use cairn_wire::mds::LeaseMode;
+use futures::{StreamExt, TryStreamExt};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -267,6 +268,21 @@ pub async fn fill(volume: &impl BlockDevice, span: u64) -> Result<()> {
     }
     run(volume, BlockOp::Flush).await?;
     Ok(())
+}
+
+/// Writes each block of 4 KiB in the first `span` bytes once, in a random order.
+pub async fn overwrite_at_random(volume: &impl BlockDevice, span: u64) -> Result<()> {
+    let shape = Shape::random(Direction::Write, 32);
+    let mut rng = Rng::new(13);
+    let mut data = BufMut::zeroed(shape.block_size);
+    rng.fill(&mut data);
+    let data = data.freeze();
+    let mut offsets: Vec<u64> = (0..span).step_by(shape.block_size).collect();
+    rng.shuffle(&mut offsets);
+    let writes = futures::stream::iter(offsets)
+        .map(|offset| run(volume, BlockOp::Write { offset, data: data.clone(), fua: false }));
+    writes.buffer_unordered(shape.depth as usize).try_for_each(async |()| interrupt::check()).await?;
+    run(volume, BlockOp::Flush).await
 }
 
 async fn run(device: &impl BlockDevice, op: BlockOp) -> Result<()> {

@@ -133,7 +133,7 @@ pub fn with_volumes<T>(
     })
 }
 
-async fn open(client: &LocalClient, name: &str) -> Result<Volume> {
+pub async fn open(client: &LocalClient, name: &str) -> Result<Volume> {
     let cluster = cairn_export::attach(client);
     let opened = async { cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await };
     opened.await.with_context(|| format!("open volume {name}"))
