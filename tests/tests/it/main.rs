@@ -17,6 +17,7 @@ mod command_line;
 mod commands;
 mod compat;
 mod console;
+mod counts;
 mod crash;
 mod csi;
 mod directory_snapshots;

@@ -13,7 +13,7 @@ const SLOW_BUILD: &str = "note: this build is not optimized";
 const NO_CONSOLE: &str = "The web console is missing from this build";
 const LAST_LINE: &str = "Ctrl-C stops everything";
 
-fn workspace() -> PathBuf {
+pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 

@@ -86,6 +86,7 @@ pub const ALL: &[Shard] = &[
     modules("files", &["file_calls", "file_layers", "fsx", "nfs", "postgres", "shared_files", "tools"]),
     modules("s3", &["s3"]),
     modules("faults", &["chaos", "crash", "disaster", "full", "full_mds", "memory", "scrub", "stopped"]),
+    modules("counts", &["counts"]),
     modules("benchmarks", &["allocations", "bench"]),
     matching("seeds-known", "test(/^simulator::(regression_seeds|planted_bugs)/)"),
     matching("seeds-sites", "test(/^simulator::(seeds_of_whole_processes|a_whole_secondary_site)/)"),
