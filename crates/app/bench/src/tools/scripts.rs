@@ -100,10 +100,11 @@ pub const OBJECTS: [Script; 4] = [
         timed: r#"rclone -q copy "s3:tools/$TREE" copy"#,
         check: r#"diff -r "$TREE" copy; rm -r copy"#,
     },
+    // `rclone touch` of Debian 12 passes over the objects below a prefix.
     Script {
-        name: "rclone touch",
+        name: "rclone with only new times",
         program: "rclone",
-        timed: r#"rclone -q touch -R -t 2020-02-15T00:00:00 "s3:tools/$TREE/""#,
+        timed: r#"find "$TREE" -type f -exec touch -t 202002150000 {} +; rclone -q copy "$TREE" "s3:tools/$TREE""#,
         check: r#"test "$(rclone -q lsf -R --files-only --format t "s3:tools/$TREE" | cut -c-7 | sort -u)" = 2020-02"#,
     },
     Script {
