@@ -66,13 +66,11 @@ class Cluster:
     def __init__(self, cairn: str, scratch: Path) -> None:
         self.cairn = cairn
         self.scratch = scratch
-        self.ports: dict[str, int] = {}
         self.taken_names: list[socket.socket] = []
         self.run("config", "set", "mds.alloc.strict_tier=1")
         for number in range(3):
             with socket.create_server(("127.0.0.1", 0)) as free:
-                self.ports[str(number)] = free.getsockname()[1]
-            address = f"127.0.0.1:{self.ports[str(number)]}"
+                address = f"127.0.0.1:{free.getsockname()[1]}"
             host = ["--host-id", f"{800 + number:032x}"] if number else []
             self.run("cs", "create", "-r", f"{scratch}/{number}", "-a", address, "--size", "1G", "-t", "1", *host)
             if number:
@@ -87,9 +85,19 @@ class Cluster:
         return list(json.loads(self.run("-o", "json", *words)))
 
     @contextlib.contextmanager
-    def process(self, tool: list[str], *words: str) -> Iterator[int]:
-        child = subprocess.Popen([*tool, self.cairn, *words], env=os.environ | {"CAIRN_POLL_US": "0"})
+    def process(self, tool: list[str], words: list[str], first_words: str) -> Iterator[int]:
+        """Runs a process, and waits until it has logged `first_words`."""
+        with tempfile.NamedTemporaryFile(dir=self.scratch, delete=False) as log:
+            child = subprocess.Popen([*tool, self.cairn, *words], env=os.environ | {"CAIRN_POLL_US": "0"}, stderr=log)
+
+        def has_started() -> bool:
+            text = Path(log.name).read_text()
+            if child.poll() is not None:
+                sys.exit(f"`{' '.join(words)}` has ended: {text}")
+            return first_words in text
+
         try:
+            wait_until(has_started, f"starting `{' '.join(words)}`")
             yield child.pid
         finally:
             child.terminate()
@@ -102,21 +110,17 @@ class Cluster:
             pids = {}
             for server in "012":
                 words = ["cs", "run", "-r", f"{self.scratch}/{server}"]
-                pids[server] = stack.enter_context(self.process(tools.get(server, []), *words))
+                # The list of servers calls it active before that, by the word of its last process.
+                pids[server] = stack.enter_context(self.process(tools.get(server, []), words, "registered as"))
 
             def are_active() -> bool:
                 return [server["state"] for server in self.ask("cs", "list") if server["tier"] == 1] == ["active"] * 3
 
-            def is_listening(server: str) -> bool:
-                with socket.socket() as probe:
-                    return probe.connect_ex(("127.0.0.1", self.ports[server])) == 0
-
-            wait_until(lambda: all(map(is_listening, "012")) and are_active(), "starting the chunk servers")
+            wait_until(are_active, "starting the chunk servers")
             self.run("volume", "create", name, str(VOLUME_SIZE), "--tier", "1")
             path = self.scratch / f"{name}.sock"
             words = ["vhost", "serve", f"--unix-dir={self.scratch}", name]
-            pids["front"] = stack.enter_context(self.process(tools.get("front", []), *words))
-            wait_until(path.exists, "starting the front end")
+            pids["front"] = stack.enter_context(self.process(tools.get("front", []), words, "serving "))
             guest = Guest(path, VOLUME_SIZE)
             stack.callback(guest.socket.close)
             guest.run(True, 1 << 20, 4, VOLUME_SIZE >> 20, is_sequential=True)
