@@ -40,6 +40,8 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     assert_eq!(block, [1; 4096]);
     client.done(&["snapshot", "delete", "disk@first", "--yes"]);
     client.done(&["job", "list"]);
+    let capacity = |node: &Node| node.json(&["stat"])["allocatable_capacity"].as_u64().expect("a capacity");
+    assert_eq!(capacity(&client), capacity(&admin));
 
     let secret = "echo 0123456789abcdefghijklmnopqrstuvwxyz";
     admin.done(&["key", "create", "k", "--command", secret]);

@@ -18,4 +18,4 @@ pub use collector::Collector;
 pub use forecast::Forecast;
 pub use rates::{Io, Rates};
 pub use snapshot::{DiskLayout, Item, Process, Scope, Snapshot, VolumeTotals};
-pub use space::{Allocatable, allocatable};
+pub use space::{Allocatable, allocatable, allocatable_without_arrivals};

@@ -34,22 +34,31 @@ pub struct Allocatable {
 /// [`Error::Mds`].
 #[boxed]
 pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
+    let space = allocatable_without_arrivals(cluster).await?;
+    let progress = Vec::from_iter(cluster.arrivals().await?.iter().map(|info| info.arrival.progress));
+    let arriving_size = progress.iter().map(|it| it.total.unwrap_or(0).saturating_sub(it.done)).sum();
+    Ok(Allocatable { arrivals: progress.len() as u64, arriving_size, ..space })
+}
+
+/// The part of [`allocatable`] that a limited host may know. The arrivals name the volumes of other projects.
+///
+/// # Errors
+/// [`Error::Mds`].
+#[boxed]
+pub async fn allocatable_without_arrivals(cluster: &Cluster) -> Result<Allocatable, Error> {
     let attributes = cluster.ask(ask::AttributesGet { inode: InodeId::ROOT });
     let (space, pairs, stripes, compressed) =
         futures::try_join!(cluster.ask(ask::StatFs), attributes, cluster.stripe_counts(), cluster.compressed(None))?;
     let replicas = pairs.iter().find(|(key, _)| key == "replicas").and_then(|(_, value)| value.parse().ok());
     let redundancy =
         replicas.ok_or_else(|| Error::Failed("the redundancy of the cluster cannot be read".to_owned()))?;
-    let progress = Vec::from_iter(cluster.arrivals().await?.iter().map(|info| info.arrival.progress));
-    let arrivals = progress.len() as u64;
-    let arriving_size = progress.iter().map(|it| it.total.unwrap_or(0).saturating_sub(it.done)).sum();
     Ok(Allocatable {
         capacity: space.capacity,
         free: space.free,
         redundancy,
         stripes,
         compressed,
-        arrivals,
-        arriving_size,
+        arrivals: 0,
+        arriving_size: 0,
     })
 }

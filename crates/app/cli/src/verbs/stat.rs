@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) -> Status {
     let fetch = async {
         if client.trust().is_limited() {
-            return Ok((Collector::default().snapshot(&stat), Some(cairn_telemetry::allocatable(cluster).await?), 0));
+            let allocatable = cairn_telemetry::allocatable_without_arrivals(cluster).await?;
+            return Ok((Collector::default().snapshot(&stat), Some(allocatable), 0));
         }
         let figures = Snapshot::fetch(&Handle::attach(client, cluster), &stat).await?;
         let history = client.call(MdsRequest::VolumeGet { name: cairn_metrics::HISTORY_VOLUME.to_owned() }).await;
@@ -30,7 +31,7 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
         anyhow::Ok((figures, Some(cairn_telemetry::allocatable(cluster).await?), unlisted))
     };
     let (figures, allocatable, unlisted) = fetch.await.unwrap_or_else(|error| {
-        eprintln!("warning: could not read the I/O figures: {error:#}");
+        eprintln!("warning: could not read the I/O figures: {}", crate::exit::in_words(&error));
         (Collector::default().snapshot(&stat), None, 0)
     });
     stat.volumes = stat.volumes.saturating_sub(unlisted);
