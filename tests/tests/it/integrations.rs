@@ -2,6 +2,7 @@
 
 use crate::{needs, virtual_machine};
 use cairn_tests::cluster::Cluster;
+use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, poll};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -240,11 +241,12 @@ fn an_emulated_domain_boots_from_the_disk_element() {
     if !process::is_root() {
         return process::skip("only root can run libvirt as nobody");
     }
-    let cluster = Cluster::start_sized(4 * HANGS, "512M");
-    let mut nbd = cluster.nbd();
+    let mut cluster = Cluster::start_sized(4 * HANGS, "512M");
+    cluster.cairn(&["volume", "create", "root", "16M"]).must_succeed("volume create");
+    let port = crate::nbd::serve(&mut cluster, "root", &["--allow-group", "nogroup"]);
+    let mut nbd = NbdClient::connect(port, "root").expect("connect to the NBD server");
     nbd.write_durable_at(&boot_sector(), 0).expect("write the boot sector");
-    let port = cluster.nbd_port().to_string();
-    let disk = cluster.cairn(&["volume", "libvirt-xml", "demo", "--nbd", &port]).must_succeed("print");
+    let disk = cluster.cairn(&["volume", "libvirt-xml", "root", "--nbd", &port.to_string()]).must_succeed("print");
     let domain = format!(
         "<domain type='qemu'><name>guest</name><memory>65536</memory><os><type arch='x86_64'>hvm</type></os>\
          <devices>{disk}</devices></domain>"
