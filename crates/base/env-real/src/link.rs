@@ -195,8 +195,8 @@ impl Links {
         let Some(socket) = &entry.socket else { return false };
         match (&**socket, &payload[..]) {
             (_, []) => {}
-            (WriteHalf::Local(stream), [only]) if kind == FrameKind::DataReply => {
-                if stream.lend(only, &mut entry.output) {
+            (WriteHalf::Local(stream), pieces) if kind == FrameKind::DataReply => {
+                if stream.lend(pieces, &mut entry.output) {
                     payload.clear();
                 }
             }

@@ -15,6 +15,7 @@ use crate::link::{Closing, Handshakes, Links};
 use crate::log::{LogLimiter, LogSink, stderr_sink};
 use crate::metrics::DiskMeter;
 use crate::ring::Ring;
+use crate::shared_memory::loans::Loan;
 use crate::socket::Listener;
 use crate::sys;
 use crate::timer::Timer;
@@ -23,10 +24,10 @@ use cairn_env::{DiskDone, DiskOp, DiskRequest};
 use cairn_stdx::repeats::Repeats;
 use cairn_types::{ClusterId, Duration, Instant, NodeId};
 use cairn_wire::auth::ClusterKey;
-use cairn_wire::{DiskIndex, Effects, Event, NetEffect, Now, Process};
+use cairn_wire::{DiskIndex, Effects, Event, NetEffect, Now, Process, ReadForLink};
 use futures::future::AbortHandle;
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -181,6 +182,8 @@ pub(crate) struct State<P> {
     /// Events that arose while effects were carried out; stepped at the start of the next turn.
     pub(crate) deferred: VecDeque<Event>,
     ring: Option<Ring>,
+    /// By disk and id, while the requests of a turn are enqueued.
+    loans: BTreeMap<(u8, u64), Loan>,
     disk_meter: Option<DiskMeter>,
     completions: Vec<(DiskIndex, DiskDone)>,
     awake: Awake,
@@ -218,19 +221,20 @@ impl<P: Process> State<P> {
         }
         let ring = self.ring.as_mut().expect("a process with disk requests was started with disks");
         self.stats.disk_requests += requests.len() as u64;
-        let mut reads_for_links = reads_for_links.drain(..).peekable();
+        for ReadForLink { disk, pieces, link } in reads_for_links.drain(..) {
+            let lengths = pieces.iter().map(|(_, len)| *len as usize);
+            if let Some(loan) = self.links.take_loan(link, lengths.clone().sum()) {
+                self.loans.extend(pieces.iter().map(|(io, _)| (disk.0, io.0)).zip(loan.split(lengths)));
+            }
+        }
         for (index, request) in requests.drain(..) {
             if let Some(meter) = &mut self.disk_meter {
                 meter.begin(now.mono, index, &request);
             }
-            let loan = match request.op {
-                DiskOp::Read { len, .. } => reads_for_links
-                    .next_if(|read| (read.disk, read.io) == (index, request.io))
-                    .and_then(|read| self.links.take_loan(read.link, len as usize)),
-                _ => None,
-            };
+            let loan = if self.loans.is_empty() { None } else { self.loans.remove(&(index.0, request.io.0)) };
             ring.enqueue_into(now.mono, index, request, loan);
         }
+        self.loans.clear();
     }
 
     pub(crate) fn log(&mut self, line: &str) {
@@ -282,6 +286,7 @@ impl<P: Process + 'static> Reactor<P> {
                 repeats: Repeats::default(),
                 deferred: VecDeque::new(),
                 ring: None,
+                loans: BTreeMap::new(),
                 disk_meter: DiskMeter::start(),
                 completions: Vec::new(),
                 awake: Awake::default(),

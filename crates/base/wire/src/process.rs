@@ -134,13 +134,14 @@ pub enum NetEffect {
     Close { link: LinkId },
 }
 
-/// A disk read whose bytes will be the whole payload of a frame. The shell may read them into memory that the link's
+/// Disk reads whose bytes will be the whole payload of a frame. The shell may read them into memory that the link's
 /// peer can see.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ReadForLink {
     pub disk: DiskIndex,
-    pub io: IoId,
+    /// Each read with its length in bytes, in the order of the payload.
+    pub pieces: Vec<(IoId, u32)>,
     pub link: LinkId,
 }
 

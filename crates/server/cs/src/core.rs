@@ -61,7 +61,7 @@ use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, Location};
 use cairn_wire::pass::HostKey;
 use cairn_wire::reach::ECHO_ID;
-use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process, ReadForLink};
+use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use check::Checks;
 use data::DataCall;
 use duties::Duties;
@@ -224,15 +224,10 @@ impl CsCore {
         if !output.index_copy.is_empty() {
             out.disk.extend(output.index_copy.drain(..).map(|request| (INDEX_DISK, request)));
         }
-        for (disk, request) in &out.disk[first..] {
-            // A journal gives the store's requests other ids.
-            if *disk != INDEX_DISK
-                && !self.upkeep.has_journal()
-                && let Some(link) = self.storage.link_of_whole_read(request)
-                && self.links.passes(link).is_none()
-            {
-                out.reads_for_links.push(ReadForLink { disk: *disk, io: request.io, link });
-            }
+        // A journal gives the store's requests other ids.
+        if out.disk.len() > first && !self.upkeep.has_journal() {
+            let reads = self.storage.reads_for_links(&out.disk[first..]).into_iter();
+            out.reads_for_links.extend(reads.filter(|read| self.links.passes(read.link).is_none()));
         }
     }
 

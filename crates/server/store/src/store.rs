@@ -249,11 +249,12 @@ impl Store {
         self.route_index(out);
     }
 
-    /// The token of the request for whose blocks this device read is. None for a read of the index.
-    pub fn token_of_read(&self, io: cairn_env::IoId) -> Option<u64> {
+    /// The token of the request for whose blocks this device read is, and its position among the reads of that request.
+    /// None for a read of the index.
+    pub fn piece_of_read(&self, io: cairn_env::IoId) -> Option<(u64, u32)> {
         let engine = self.engine()?;
-        let crate::engine::Io::Read { read, .. } = engine.ios.get(&io.0)? else { return None };
-        Some(engine.reads.get(read)?.token)
+        let crate::engine::Io::Read { read, piece } = engine.ios.get(&io.0)? else { return None };
+        Some((engine.reads.get(read)?.token, *piece))
     }
 
     /// True if [`Store::turn`] has work that no disk completion will trigger.

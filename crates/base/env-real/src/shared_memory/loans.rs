@@ -7,7 +7,7 @@
 
 use super::region::{Mapping, UNIT_COUNT, UNIT_SIZE};
 use super::{OwnRegion, PeerRegion};
-use cairn_env::Buf;
+use cairn_env::{Buf, Bufs};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -76,10 +76,23 @@ impl Drop for Units {
     }
 }
 
-/// Room for one payload in this side's region.
-pub struct Loan {
+/// The units of one payload in this side's region.
+struct Room {
     units: Arc<Units>,
     unit: usize,
+    len: usize,
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        self.units.state().taken &= !mask(self.unit, self.len);
+    }
+}
+
+/// Room for a payload, or for a piece of one. No other loan has any of its bytes.
+pub struct Loan {
+    room: Arc<Room>,
+    start: usize,
     len: usize,
 }
 
@@ -89,18 +102,27 @@ impl Loan {
     }
 
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
-        self.units.mapping.unit_start(self.unit, self.len)
+        self.first_byte()
+    }
+
+    fn first_byte(&self) -> *mut u8 {
+        let Room { units, unit, len } = &*self.room;
+        units.mapping.unit_start(*unit, *len).wrapping_add(self.start)
+    }
+
+    /// Divides it into adjacent pieces of these lengths, which must be whole pages.
+    pub fn split(mut self, lengths: impl Iterator<Item = usize>) -> impl Iterator<Item = Self> {
+        lengths.map(move |len| {
+            let piece = Self { room: Arc::clone(&self.room), start: self.start, len };
+            self.len = self.len.checked_sub(len).expect("the pieces fit their loan");
+            self.start += len;
+            piece
+        })
     }
 
     /// Shares the bytes, once they are written.
     pub fn freeze(self) -> Buf {
         Buf::from_foreign(Box::new(FilledLoan(self)))
-    }
-}
-
-impl Drop for Loan {
-    fn drop(&mut self) {
-        self.units.state().taken &= !mask(self.unit, self.len);
     }
 }
 
@@ -110,9 +132,8 @@ impl Deref for FilledLoan {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        let Loan { units, unit, len } = &self.0;
-        // SAFETY: the pages are allocated, the peer cannot write them, and no other loan has these units.
-        unsafe { std::slice::from_raw_parts(units.mapping.unit_start(*unit, *len), *len) }
+        // SAFETY: the pages are allocated, the peer cannot write them, and no other loan has these bytes.
+        unsafe { std::slice::from_raw_parts(self.0.first_byte(), self.0.len) }
     }
 }
 
@@ -145,7 +166,7 @@ pub struct Loans {
     units: Arc<Units>,
     peer: Arc<Mapping>,
     /// Each payload keeps its units until the peer has returned it.
-    lent: Vec<(Place, Buf)>,
+    lent: Vec<(Place, Bufs)>,
     last_number: u32,
 }
 
@@ -161,20 +182,27 @@ impl Loans {
             return None;
         }
         self.lent.retain(|(place, _)| self.peer.load_return(place.unit.into()) != place.number);
-        Some(Loan { unit: self.units.take(len)?, units: Arc::clone(&self.units), len })
+        let room = Room { unit: self.units.take(len)?, units: Arc::clone(&self.units), len };
+        Some(Loan { room: Arc::new(room), start: 0, len })
     }
 
-    /// Lends `payload` if it begins with a [`Loan`] of this link. The caller must send the place.
-    pub fn lend(&mut self, payload: &Buf) -> Option<Place> {
-        let at = payload.as_ptr().addr().checked_sub(self.units.mapping.unit_start(0, 0).addr())?;
+    /// Lends `payload` if it begins with a [`Loan`] of this link, and its pieces lie side by side. The caller must send
+    /// the place.
+    pub fn lend(&mut self, payload: &[Buf]) -> Option<Place> {
+        let at = payload.first()?.as_ptr().addr().checked_sub(self.units.mapping.unit_start(0, 0).addr())?;
         let unit = u8::try_from(at / UNIT_SIZE).ok().filter(|unit| usize::from(*unit) < UNIT_COUNT)?;
+        let len: usize = payload.iter().map(|piece| piece.len()).sum();
+        let is_adjacent = |[first, next]: &[Buf; 2]| first.as_ptr_range().end == next.as_ptr();
+        if at + len > UNIT_COUNT * UNIT_SIZE || !payload.array_windows().all(is_adjacent) {
+            return None;
+        }
         // A unit has one word for its return.
         if !at.is_multiple_of(UNIT_SIZE) || self.lent.iter().any(|(place, _)| place.unit == unit) {
             return None;
         }
         self.last_number = self.last_number.wrapping_add(1).max(1);
-        let place = Place { unit, len: payload.len() as u32, number: self.last_number };
-        self.lent.push((place, payload.clone()));
+        let place = Place { unit, len: len as u32, number: self.last_number };
+        self.lent.push((place, payload.into()));
         Some(place)
     }
 
@@ -203,7 +231,7 @@ mod tests {
         let mut loan = lender.take(len)?;
         // SAFETY: the loan has that many bytes.
         unsafe { loan.as_mut_ptr().write_bytes(byte, len) };
-        borrower.borrow(lender.lend(&loan.freeze()).unwrap())
+        borrower.borrow(lender.lend(&[loan.freeze()]).unwrap())
     }
 
     #[test]
@@ -229,12 +257,37 @@ mod tests {
     }
 
     #[test]
+    fn the_pieces_of_a_loan_are_lent_as_one_payload_in_their_order_and_in_no_other() {
+        let (mut lender, borrower) = pair();
+        let Some(loan) = lender.take(8 * MIB) else { return cairn_testkit::skip("loans need Linux 5.14") };
+        let lengths = [UNIT_SIZE, 4096, 8 * MIB - UNIT_SIZE - 4096];
+        let fill = |(mut piece, byte): (Loan, u8)| {
+            // SAFETY: the piece has that many bytes.
+            unsafe { piece.as_mut_ptr().write_bytes(byte, piece.len()) };
+            piece.freeze()
+        };
+        let pieces: Vec<Buf> = loan.split(lengths.into_iter()).zip(1..).map(fill).collect();
+        let lend = |lender: &mut Loans, order: &[usize]| {
+            lender.lend(&Vec::from_iter(order.iter().map(|position| pieces[*position].clone())))
+        };
+        assert_eq!([lend(&mut lender, &[1, 0, 2]), lend(&mut lender, &[0, 2])], [None, None]);
+        let payload = borrower.borrow(lend(&mut lender, &[0, 1, 2]).unwrap()).unwrap();
+        assert!(payload[..] == [vec![1; lengths[0]], vec![2; lengths[1]], vec![3; lengths[2]]].concat());
+
+        let last = pieces.into_iter().next_back();
+        drop(payload);
+        assert!(lender.take(4096).is_none(), "a piece keeps its room");
+        drop(last);
+        assert!(lender.take(8 * MIB).is_some());
+    }
+
+    #[test]
     fn only_the_links_own_loans_are_lent_and_only_places_in_the_region_are_borrowed() {
         let (mut lender, mut borrower) = pair();
         assert!(lender.take(0).is_none() && lender.take(9 * MIB).is_none());
-        assert_eq!(lender.lend(&Buf::zeroed(MIB)), None);
+        assert_eq!(lender.lend(&[Buf::zeroed(MIB)]), None);
         if let Some(other) = borrower.take(MIB) {
-            assert_eq!(lender.lend(&other.freeze()), None);
+            assert_eq!(lender.lend(&[other.freeze()]), None);
         }
         for (unit, len) in [(128, 0), (255, 1), (127, UNIT_SIZE as u32 + 1), (0, u32::MAX), (0, 0)] {
             assert!(borrower.borrow(Place { unit, len, number: 1 }).is_none());

@@ -210,7 +210,7 @@ impl LocalStream {
     }
 
     /// If `payload` is in a loan of this link, queues its place. The caller then sends its frame without it.
-    pub fn lend(&self, payload: &Buf, output: &mut Output) -> bool {
+    pub fn lend(&self, payload: &[Buf], output: &mut Output) -> bool {
         let Some(Place { unit, len, number }) = self.loans().and_then(|mut loans| loans.lend(payload)) else {
             return false;
         };

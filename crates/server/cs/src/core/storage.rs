@@ -1,6 +1,5 @@
 //! The chunk store, and what to do when each of its requests completes.
 
-use super::CHECKED_MAX;
 use super::calls::Listing;
 use super::control::Done;
 use super::data::{ReadInFlight, WriteInFlight, weight};
@@ -8,13 +7,14 @@ use super::flush::{FlushWaiter, Flushes};
 use super::rebuild::lost::OwnRead;
 use super::rebuild::storing::CopyInFlight;
 use super::traffic::Traffic;
+use super::{CHECKED_MAX, INDEX_DISK};
 use crate::blocks::merge_runs;
 use crate::lineage::Lineage;
-use cairn_env::{DiskDone, DiskOp, DiskRequest};
+use cairn_env::{DiskDone, DiskOp, DiskRequest, IoId};
 use cairn_stdx::Slab;
 use cairn_store::{Store, StoreOutput, StoreRequest};
 use cairn_types::{BLOCK_SIZE, ChunkId, Epoch, Instant, Sequence, VolumeId};
-use cairn_wire::{LinkId, ReadForLink};
+use cairn_wire::{DiskIndex, ReadForLink};
 
 /// What to do when the store answers a token.
 #[derive(Debug)]
@@ -77,6 +77,16 @@ impl Pending {
     }
 }
 
+/// One of the device reads that a client's read takes.
+struct Piece<'a> {
+    token: u64,
+    position: u32,
+    disk: DiskIndex,
+    io: IoId,
+    len: u32,
+    read: &'a ReadInFlight,
+}
+
 pub(super) struct Storage {
     store: Store,
     output: StoreOutput,
@@ -129,11 +139,29 @@ impl Storage {
         self.store.index_copy_done(done, &mut self.output);
     }
 
-    /// The link of the client whose whole read this request of the store is, if that read is large.
-    pub(super) fn link_of_whole_read(&self, request: &DiskRequest) -> Option<LinkId> {
-        let DiskOp::Read { len: len @ ReadForLink::SIZE_MIN.., .. } = request.op else { return None };
-        let Pending::Read(read) = self.pending.get(self.store.token_of_read(request.io)?)? else { return None };
-        (!read.repair && len as usize == read.block_count as usize * BLOCK_SIZE).then_some(read.caller.link)
+    /// The large reads of clients whose blocks all come from these requests of the store.
+    pub(super) fn reads_for_links(&self, requests: &[(DiskIndex, DiskRequest)]) -> Vec<ReadForLink> {
+        let size = |read: &ReadInFlight| read.block_count * BLOCK_SIZE as u32;
+        let mut pieces = Vec::new();
+        for (disk, request) in requests {
+            if let DiskOp::Read { len, .. } = request.op
+                && *disk != INDEX_DISK
+                && let Some((token, position)) = self.store.piece_of_read(request.io)
+                && let Some(Pending::Read(read)) = self.pending.get(token)
+                && !read.repair
+                && size(read) >= ReadForLink::SIZE_MIN
+            {
+                pieces.push(Piece { token, position, disk: *disk, io: request.io, len, read });
+            }
+        }
+        pieces.sort_unstable_by_key(|piece| (piece.token, piece.position));
+        let has_no_holes = |all: &&[Piece<'_>]| all.iter().map(|piece| piece.len).sum::<u32>() == size(all[0].read);
+        let for_link = |all: &[Piece<'_>]| ReadForLink {
+            disk: all[0].disk,
+            pieces: all.iter().map(|piece| (piece.io, piece.len)).collect(),
+            link: all[0].read.caller.link,
+        };
+        pieces.chunk_by(|a, b| a.token == b.token).filter(has_no_holes).map(for_link).collect()
     }
 
     pub(super) fn complete(&mut self, token: u64) -> Pending {

@@ -51,6 +51,24 @@ pub fn only_the_fenced_epoch_reads_and_writes_across_kill_and_power_cut() {
 }
 
 #[test]
+fn a_large_read_without_holes_is_offered_for_a_loan_in_the_order_of_its_blocks() {
+    let (mut world, client) = ready(3);
+    for (sequence, first, count) in [(1, 0, 16), (2, 3, 2)] {
+        let (request, data) = write(1, 5, sequence, first, count, sequence);
+        assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    }
+    let mut offered = |block_count| {
+        let read = DataRequest { block_count, ..op(DataOp::Read, 1, 5, 0, 0) };
+        assert_eq!(world.status(client, &read, Buf::default()), DataStatus::Ok);
+        let pieces = world.reads_for_links.drain(..).flat_map(|read| read.pieces);
+        Vec::from_iter(pieces.map(|(_, len)| len as usize / BLOCK_SIZE))
+    };
+    assert_eq!(offered(16), [3, 2, 11]);
+    assert!(offered(17).is_empty(), "the last block is a hole");
+    assert!(offered(7).is_empty(), "it is small");
+}
+
+#[test]
 fn another_volume_is_not_touched_by_a_fence_and_unknown_ones_are_not_served() {
     let (mut world, client) = ready(2);
     let other = cairn_wire::data::DataRequest { volume: VolumeId(78), ..op(DataOp::Read, 1, 5, 0, 0) };

@@ -13,7 +13,7 @@ use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
 use cairn_wire::mds::network::{NetworkReply, NetworkRequest};
 use cairn_wire::mds::replicas::{ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::*;
-use cairn_wire::{Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
+use cairn_wire::{Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process, ReadForLink};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
@@ -106,6 +106,8 @@ pub struct World {
     pub gone: BTreeSet<VolumeId>,
     pub nodes: Vec<Node>,
     pub clients: Vec<Client>,
+    /// The reads that the servers have offered to their shells for a loan.
+    pub reads_for_links: Vec<ReadForLink>,
     /// Both directions of every link: from one end to the other.
     routes: BTreeMap<End, End>,
     /// Frames on their way to an end.
@@ -132,6 +134,7 @@ impl World {
             gone: BTreeSet::new(),
             nodes: Vec::new(),
             clients: Vec::new(),
+            reads_for_links: Vec::new(),
             routes: BTreeMap::new(),
             queues: BTreeMap::new(),
             accepted: 0,
@@ -293,6 +296,7 @@ impl World {
     }
 
     fn carry_out(&mut self, node: usize, out: Effects) {
+        self.reads_for_links.extend(out.reads_for_links);
         let n = &mut self.nodes[node];
         n.log.extend(out.log);
         if out.fatal.is_some() {
