@@ -30,6 +30,11 @@ impl HangLimits {
         self.scale(WAIT_SECONDS)
     }
 
+    /// How many of `count` waiting tests fit beside the others. On a slower machine each takes more of the cores.
+    pub fn waiting_tests(self, count: usize) -> usize {
+        (count as f64 / self.slowness).round() as usize
+    }
+
     /// The configuration of nextest with the limit of a whole test.
     pub fn apply(self, config: &str) -> String {
         let period = |seconds: u64| format!("period = \"{seconds}s\"");
@@ -49,5 +54,10 @@ mod tests {
             assert_eq!(limits.wait_seconds(), wait);
             assert!(limits.apply(&config).contains(&format!("period = \"{period}s\", terminate-after = 3")));
         }
+    }
+
+    #[test]
+    fn a_slower_machine_runs_fewer_waiting_tests() {
+        assert_eq!([0.5, 1.0, 1.5, 10.0].map(|slowness| HangLimits::scaled(slowness).waiting_tests(7)), [7, 7, 5, 2]);
     }
 }

@@ -181,16 +181,16 @@ pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command
     command.arg("--config-file").arg(crate::order::config(root, limits)?);
     command.args(["--profile", profile]).current_dir(root);
     command.envs(ALLOCATOR);
-    command.env(TEST_THREADS, test_threads(profile)?.to_string());
+    command.env(TEST_THREADS, test_threads(profile, limits)?.to_string());
     Ok(command)
 }
 
-/// How many tests run at once, by the cores, the free disk space and the memory.
-fn test_threads(profile: &str) -> Result<usize, String> {
+/// How many tests run at once, by the cores and their speed, the free disk space and the memory.
+fn test_threads(profile: &str, limits: HangLimits) -> Result<usize, String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     match profile {
         "soak" => Needs::SOAK.threads(cores + WAITING_SOAK_TESTS),
-        _ => Needs::GATE.threads(cores + WAITING_TESTS),
+        _ => Needs::GATE.threads(cores + limits.waiting_tests(WAITING_TESTS)),
     }
 }
 
