@@ -76,7 +76,7 @@ subtest 'TPM state in a live migration' => sub {
     # The other node has devices of its own.
     my $target = <<~'END';
         mount -t tmpfs none /dev/cairn
-        device=$(cairn volume attach --shared "$1")
+        device=$(cairn volume attach --migratable "$1")
         [ "$(head -c 6 "$device")" = source ]
         printf target | dd of="$device" conv=fsync status=none
         cairn volume detach "$1"
