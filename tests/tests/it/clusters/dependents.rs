@@ -27,7 +27,7 @@ struct Kind {
     says: [&'static str; 2],
 }
 
-const KINDS: [Kind; 12] = [
+const TARGETS: [Kind; 4] = [
     Kind {
         name: "lun",
         set_up: "iscsi create -n @; iscsi lun-add -t @ --volume @; iscsi start -t @",
@@ -52,6 +52,9 @@ const KINDS: [Kind; 12] = [
         stops: "delete move",
         says: ["the stopped subsystem idle-ns", "`cairn nvme namespace delete idle-ns 1`"],
     },
+];
+
+const HOSTS: [Kind; 4] = [
     Kind { name: "device", set_up: "", stops: ALL, says: ["the host node7", "`cairn volume detach device`"] },
     Kind { name: "claim", set_up: "", stops: ALL, says: ["Kubernetes node worker3", "`cairn csi unpublish "] },
     Kind {
@@ -66,6 +69,9 @@ const KINDS: [Kind; 12] = [
         stops: "delete move",
         says: ["the stopped HA resource idle-guest", "`cairn ha delete idle-guest`"],
     },
+];
+
+const PEERS_AND_S3: [Kind; 4] = [
     Kind {
         name: "mirror",
         set_up: "replication create @ --to quickstart2 --mode sync",
@@ -172,16 +178,13 @@ fn set_up(site: &Site<'_>, kind: &Kind) {
     }
 }
 
-#[test]
-fn every_operation_is_refused_by_every_dependent_that_it_would_harm() {
-    let sites = Sites::start(2);
-    let site = sites.site(1);
-    let api = sites.site(1).api();
-    site.done("ha join --name node1");
-    for kind in &KINDS {
+/// Sets up each dependent, and sees that it stops the operations that would harm it and no others.
+fn cross_with_operations(site: &Site<'_>, kinds: &[Kind]) {
+    let api = site.api();
+    for kind in kinds {
         let name = kind.name;
         let stops = |operation: &&str| kind.stops.contains(operation);
-        set_up(&site, kind);
+        set_up(site, kind);
         for operation in OPERATIONS.into_iter().filter(stops) {
             if operation == "failover" {
                 site.done(&format!("replication create {name} --to {PEER} --every 1d"));
@@ -201,27 +204,56 @@ fn every_operation_is_refused_by_every_dependent_that_it_would_harm() {
             site.done(&site.line_of(operation, name));
         }
     }
+}
 
-    // The ways out work.
-    let claim = site.json("volume info claim")["global_id"].as_str().expect("an id").to_owned();
-    site.all(&format!("iscsi stop -t lun; nvme stop ns; ha stop guest; csi unpublish {claim}"), "");
-    for name in ["lun", "ns", "guest", "claim"] {
+#[test]
+fn a_target_stops_the_operations_that_would_harm_it_until_it_lets_go() {
+    let sites = Sites::start(2);
+    let site = sites.site(1);
+    cross_with_operations(&site, &TARGETS);
+
+    site.all("iscsi stop -t lun; nvme stop ns", "");
+    for name in ["lun", "ns"] {
         site.done(&site.line_of("rollback", name));
     }
     site.done("replication failover lun");
-    site.all(
-        "iscsi lun-delete -t idle-lun -l 1; nvme ns-remove idle-ns 1; ha remove idle-guest; export delete export",
-        "",
-    );
+    site.all("iscsi lun-delete -t idle-lun -l 1; nvme ns-remove idle-ns 1", "");
     let id = site.json("volume info idle-lun")["id"].to_string();
     site.put_record(&format!("reservations/{id}"), json!({}));
-    for name in ["idle-lun", "idle-ns", "idle-guest", "export", "free"] {
+    for name in ["idle-lun", "idle-ns"] {
         site.done(&site.line_of("delete", name));
     }
     site.done("volume purge --all -y");
     let left = site.with_handle(async |it| it.store().list::<Raw>("reservations/").await).expect("list");
     assert!(left.is_empty(), "the reservations of a deleted volume stay");
+}
+
+#[test]
+fn a_host_stops_the_operations_that_would_harm_it_until_it_lets_go() {
+    let sites = Sites::start(2);
+    let site = sites.site(1);
+    site.done("ha join --name node1");
+    cross_with_operations(&site, &HOSTS);
+
+    let claim = site.json("volume info claim")["global_id"].as_str().expect("an id").to_owned();
+    site.all(&format!("ha stop guest; csi unpublish {claim}; ha remove idle-guest"), "");
+    for name in ["guest", "claim"] {
+        site.done(&site.line_of("rollback", name));
+    }
+    site.done(&site.line_of("delete", "idle-guest"));
     the_disks_of_a_domain_are_found(&site);
+}
+
+#[test]
+fn peers_and_s3_stop_the_operations_that_would_harm_them() {
+    let sites = Sites::start(2);
+    let site = sites.site(1);
+    cross_with_operations(&site, &PEERS_AND_S3);
+
+    site.done("export delete export");
+    for name in ["export", "free"] {
+        site.done(&site.line_of("delete", name));
+    }
 }
 
 fn the_disks_of_a_domain_are_found(site: &Site<'_>) {
