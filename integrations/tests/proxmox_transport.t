@@ -76,7 +76,7 @@ on_node('a');
 subtest 'a container from before the change of the transport' => sub {
     my $disk   = $plugin->alloc_image('fast', $scfg, 200, 'raw', undef, 4 * 1024);
     my $device = $plugin->map_volume('fast', $scfg, $disk);
-    $plugin->on_add_hook('fast', $scfg);
+    $scfg->{'cairn-transport'} = 'device';
     open my $used, '<', $device or die "$!\n";
     is($plugin->map_volume('fast', $scfg, $disk), $device, 'keeps its device');
     shell('systemctl start "cairn-attach@$CAIRN_CLUSTER.service"');
