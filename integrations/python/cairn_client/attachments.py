@@ -85,11 +85,18 @@ def _attach(client: Client, new: NewAttachment, *, exclusive: bool, project: str
         return unwrap(attach_volume.sync(client=client, body=new)).device
     except CairnError as error:
         if new.host not in known:
-            try:
-                revoke(client, new.volume, new.host)
-            except CairnError as failure:
-                raise CairnError(error.code, f"{error.detail}; the fence failed too: {failure.detail}") from error
+            _undo_first_attach(client, new, error)
         raise
+
+
+def _undo_first_attach(client: Client, new: NewAttachment, error: CairnError) -> None:
+    try:
+        revoke(client, new.volume, new.host)
+    except CairnError as failure:
+        # The cluster neither attaches nor fences a host that it does not know. Its tag would fail every later fence.
+        if (error.code, failure.code) != ("refused", "in_use"):
+            raise CairnError(error.code, f"{error.detail}; the fence failed too: {failure.detail}") from error
+        volumes.tag(client, new.volume, {_tag(new.host): None})
 
 
 def _hosts_of(volume: Volume) -> list[str]:
