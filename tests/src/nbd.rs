@@ -8,6 +8,7 @@ use std::net::TcpStream;
 
 const COMMAND_READ: u16 = 0;
 const COMMAND_WRITE: u16 = 1;
+const COMMAND_DISCONNECT: u16 = 2;
 const COMMAND_FLUSH: u16 = 3;
 const COMMAND_TRIM: u16 = 4;
 const COMMAND_WRITE_ZEROES: u16 = 6;
@@ -60,7 +61,7 @@ impl NbdClient {
         self.request_with(0, command, offset, length, payload)
     }
 
-    fn request_with(&mut self, flags: u16, command: u16, offset: u64, length: u32, payload: &[u8]) -> io::Result<()> {
+    fn send(&mut self, flags: u16, command: u16, offset: u64, length: u32, payload: &[u8]) -> io::Result<()> {
         self.handle += 1;
         let mut message = 0x2560_9513u32.to_be_bytes().to_vec();
         message.extend(flags.to_be_bytes());
@@ -69,7 +70,11 @@ impl NbdClient {
         message.extend(offset.to_be_bytes());
         message.extend(length.to_be_bytes());
         message.extend(payload);
-        self.stream.write_all(&message)?;
+        self.stream.write_all(&message)
+    }
+
+    fn request_with(&mut self, flags: u16, command: u16, offset: u64, length: u32, payload: &[u8]) -> io::Result<()> {
+        self.send(flags, command, offset, length, payload)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
         let word = |at: usize| u32::from_be_bytes(reply[at..at + 4].try_into().expect("4 bytes"));
@@ -113,5 +118,11 @@ impl NbdClient {
     /// Returns when every answered write is durable.
     pub fn flush(&mut self) -> io::Result<()> {
         self.request(COMMAND_FLUSH, 0, 0, &[])
+    }
+
+    /// Leaves as a guest that will not come back, and waits until the server has closed the connection.
+    pub fn disconnect(mut self) -> io::Result<()> {
+        self.send(0, COMMAND_DISCONNECT, 0, 0, &[])?;
+        self.stream.read_to_end(&mut Vec::new()).map(drop)
     }
 }

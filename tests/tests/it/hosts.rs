@@ -271,6 +271,7 @@ fn a_reinstalled_host_rejoins_and_a_lost_one_is_removed() {
     site.nodes[0].start("lonely", &["nbd", "serve", "lonely", "--listen", &port.to_string()]);
     let mut nbd = poll("the NBD server serves", HANGS, || NbdClient::connect(port, "lonely").ok());
     (0..8).for_each(|chunk| nbd.write_durable_at(&[1; 4096], chunk << 26).expect("write"));
+    nbd.disconnect().expect("disconnect");
     site.nodes[0].stop("lonely");
     let holds =
         |id: &usize| run(&site.nodes[0], &format!("rm-cs {} -f --dry-run", 1024 + id)).stdout.contains("lost: ");
