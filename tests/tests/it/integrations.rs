@@ -167,7 +167,11 @@ fn run_proxmox_in_guest(name: &str) {
         process::binary().display(),
         cluster.dir().join("etc").display(),
     );
-    eprintln!("{}", virtual_machine::guest(&program, Path::new("/"), &commands).must_succeed("the guest"));
+    // It is a whole suite, and each of its commands starts on an emulated processor.
+    let limit = 3 * HANGS;
+    let mut guest = Command::new(program);
+    guest.args(["--share", "/", "--", &commands]).env("GUEST_SECONDS", limit.as_secs().to_string());
+    eprintln!("{}", process::run(&mut guest, limit).must_succeed("the guest"));
 }
 
 /// Has libvirt validate and parse a domain with these disks, and returns the domain as libvirt understood it.
