@@ -5,6 +5,7 @@
 use 5.036;
 
 use File::Basename qw(basename);
+use Sys::Hostname  qw(hostname);
 use Test::More;
 
 use PVE::Tools qw(file_get_contents file_set_contents);
@@ -100,7 +101,10 @@ subtest 'a volume that is deleted while its device has no server' => sub {
     my $supervisor = pid_of('supervise');
     ok(shell($end, $supervisor, pid_of('serve')), 'the server ends');
     system 'systemctl', 'stop', basename($_, '.pid') for units();
-    cairn(qw(volume delete --yes), "pve:fast:$disk");
+    my $delete = sub { cairn(qw(volume delete --yes), "pve:fast:$disk") };
+    isnt(error_of($delete), 'no error', 'the device keeps its volume');
+    cairn(qw(volume detach --fence --host), hostname(), "pve:fast:$disk");
+    is(error_of($delete), 'no error', 'until its host is fenced');
     kill 'CONT', $supervisor;
     ok(shell('for _ in $(seq 600); do [ -L "$1" ] || exit 0; sleep 0.5; done; false', $device), 'the device goes');
     $plugin->free_image('fast', $scfg, $disk);
