@@ -283,7 +283,7 @@ fn a_reinstalled_host_rejoins_and_a_lost_one_is_removed() {
     process::until_accepted("the host is removed", || run(&site.nodes[0], &format!("node remove {id} -y")));
     site.nodes[0].wait_for("two hosts are left", |stat| voters(stat) == 2);
     assert!(done(&site.nodes[0], &format!("node remove {id}")).contains("removed already"));
-    assert!(site.disks().len() == 2 && done(&site.nodes[0], "node list").contains("removed"));
+    assert!(site.disks().len() == 2 && done(&site.nodes[0], "node list").contains("expelled"));
 }
 
 #[test]

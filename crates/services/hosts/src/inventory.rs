@@ -86,11 +86,14 @@ impl Inventory {
     pub async fn read(local: &Local) -> Result<Self> {
         let stat = cluster::stat(&local.client).await?;
         let roster = roster::read(&local.client).await?;
-        let mut nodes: Vec<_> = roster.nodes.into_values().filter(|node| node.expelled_ns.is_none()).collect();
-        nodes.sort_by_key(|node| node.joined_ns);
         let store = crate::store(local);
         let stored = store.list::<KnownHost>(KNOWN).await?;
-        let known = stored.into_iter().map(|it| (it.key[KNOWN.len()..].to_owned(), it.value)).collect();
+        let known: Vec<_> = stored.into_iter().map(|it| (it.key[KNOWN.len()..].to_owned(), it.value)).collect();
+        // A removal ends with the expulsion, and must find its host when it is repeated.
+        let is_removed = |id: &str| known.iter().any(|(other, host)| other == id && host.removed);
+        let nodes = roster.nodes.into_values();
+        let mut nodes: Vec<_> = nodes.filter(|node| node.expelled_ns.is_none() || is_removed(&node.host)).collect();
+        nodes.sort_by_key(|node| node.joined_ns);
         let agents = store.list::<AgentStatus>(agent::PREFIX).await?.into_iter().map(|it| it.value).collect();
         let mut ha_nodes = cairn_ha::hosts::nodes(&store).await?;
         let mut inventory =
